@@ -39,28 +39,28 @@ markdown_extensions:
 nav:
   - Start: index.md
   - Learn:
-      - Ten minutes with one bad record: tutorial.md
-      - My shard is stuck: stuck.md
-      - Test your handler: testing-a-handler.md
-      - Shared throughput or enhanced fan-out: choosing.md
+      - Ten minutes with one bad record: getting-started/tutorial.md
+      - My shard is stuck: operations/stuck-shards.md
+      - Test your handler: guides/testing.md
+      - Shared throughput or enhanced fan-out: concepts/choosing-a-consumer.md
   - In your function:
-      - Moving from Powertools: moving-from-powertools.md
-      - The CDK construct: constructs.md
-      - Deploying this app: deploying.md
-      - Parking and redrive: redrive.md
-      - Runbooks: runbooks.md
-      - Compared with Powertools: compared-with-powertools.md
+      - Moving from Powertools: migration/powertools.md
+      - The CDK construct: guides/cdk.md
+      - Deploying this app: lab/deploying.md
+      - Parking and redrive: concepts/parking.md
+      - Runbooks: operations/runbooks.md
+      - Compared with Powertools: benchmarks/failure-handling.md
   - In your worker:
-      - The consumer: consumer.md
-      - Moving from the KCL: moving-from-the-kcl.md
-      - Compared with others: peers.md
+      - The consumer: guides/worker.md
+      - Moving from the KCL: migration/kcl.md
+      - Compared with others: benchmarks/peers.md
   - Tools:
-      - A local Kinesis: local-kinesis.md
-      - Experiments: experiments.md
-      - Measurements: measurements.md
+      - A local Kinesis: lab/local-kinesis.md
+      - Experiments: lab/experiments.md
+      - Measurements: benchmarks/latency.md
   - Reference:
-      - Python names: reference.md
-      - What is promised: delivery-contract.md
-      - Architecture: architecture.md
-      - Decisions: decisions.md
+      - Python names: reference/python-api.md
+      - What is promised: concepts/delivery-guarantees.md
+      - Architecture: development/architecture.md
+      - Decisions: development/decisions.md
       - Contributing: contributing.md

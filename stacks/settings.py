@@ -1,7 +1,7 @@
 """What may differ between stages, read from ``cdk.json`` (context ``stages.<stage>``) and checked
 before anything is built. ``-c stage=prod`` chooses the stage.
 
-All of it can be changed on a deployed stage with one ``cdk deploy``; ``docs/deploying.md`` says
+All of it can be changed on a deployed stage with one ``cdk deploy``; ``docs/lab/deploying.md`` says
 what each change does.
 """
 

@@ -12,7 +12,7 @@ import botocore.session
 import pytest
 from hypothesis import settings
 
-from tests.infra.cloud_assembly import synthesized_once
+from tests.stacks.cloud_assembly import synthesized_once
 
 # A shell ignores Ctrl-C for what it starts in the background, and that is inherited; some tests
 # stop a run with it.
@@ -22,7 +22,7 @@ if threading.current_thread() is threading.main_thread():
 # Each session of boto3 reads the SDK's data anew, for 0.3 s of CPU, and hundreds of tests make one.
 botocore.session.create_loader = cache(botocore.session.create_loader)
 
-# The CDK looks over the templates of every process anew, for 7 s of CPU; tests/infra/test_synth.py
+# The CDK looks over the templates of every process anew, for 7 s of CPU; tests/stacks/test_synth.py
 # asks it to, once.
 os.environ["CDK_VALIDATION"] = "false"
 

@@ -41,13 +41,13 @@ def install_python(install: Install) -> bool:
     return (
         install(here, ("-r", "requirements.txt"))
         and install(here, ("--no-deps", *PACKAGES))
-        and install(clients, ("-r", "tests/contract/requirements-clients.txt"))
+        and install(clients, ("-r", "tests/lab/kinesis/contract/requirements-clients.txt"))
     )
 
 
 def install_javascript() -> bool:
     quiet = ("--silent", "--no-audit", "--no-fund", "--no-update-notifier")
-    return run("npm", "ci", *quiet, folder=ROOT / "tests" / "contract" / "js")
+    return run("npm", "ci", *quiet, folder=ROOT / "tests/lab/kinesis/contract/js")
 
 
 def main() -> int:

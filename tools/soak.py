@@ -45,7 +45,7 @@ class Soak:
 
 
 def garbage(seconds: int, seed: int) -> Run:
-    test = "tests/contract/test_kinesis_garbage.py"
+    test = "tests/lab/kinesis/contract/test_kinesis_garbage.py"
     return Run([*PYTEST, test], {"FUZZ_SECONDS": str(seconds), "FUZZ_SEED": str(seed)})
 
 
@@ -61,13 +61,13 @@ def properties(examples: int, seed: int) -> Run:
 
 
 def histories(seeds: int, first: int) -> Run:
-    return Run(["-m", "tests.sim.soak", "--first", str(first), "--seeds", str(seeds)], {})
+    return Run(["-m", "tests.shardlane.consumer.sim.soak", "--first", str(first), "--seeds", str(seeds)], {})
 
 
 def batches(seeds: int, first: int) -> Run:
     """Histories of keyed batches, and a redrive under fire for every fourth of them."""
     counts = ["--seeds", str(seeds), "--redrives", str(-(-seeds // 4)), "--first", str(first)]
-    return Run(["-m", "tests.histories.soak", *counts], {})
+    return Run(["-m", "tests.shardlane.histories.soak", *counts], {})
 
 
 SOAKS = [

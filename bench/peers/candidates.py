@@ -14,7 +14,7 @@ from shardlane_lab.kinesis.server import FRAME_GAP_MS
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-JAVASCRIPT = ROOT / "tests/contract/js"
+JAVASCRIPT = ROOT / "tests/lab/kinesis/contract/js"
 BUILT_WITHIN_S = 900
 
 POLLING = "polling"

@@ -1,5 +1,5 @@
 # What shardlane_cdk's KeyedConsumer makes, for a function and a stream that are there.
-# Made by a test from the construct itself; see docs/constructs.md.
+# Made by a test from the construct itself; see docs/guides/cdk.md.
 AWSTemplateFormatVersion: '2010-09-09'
 Description: A Kinesis event source mapping for a function that uses KeyedBatchProcessor
 Parameters:

@@ -36,7 +36,7 @@ READ_STREAM = [
 READ_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:SubscribeToShard"]
 ENDLESS_AGE_S = -1
 PARK_RETRIES = 2_000
-"""In a row without progress: an outage of six hours takes 1,354 (docs/redrive.md)."""
+"""In a row without progress: an outage of six hours takes 1,354 (docs/concepts/parking.md)."""
 LEAST_PARK_RETRIES = 250
 """An outage of an hour."""
 BOUNDED_RETRIES = 10

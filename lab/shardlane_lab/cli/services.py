@@ -51,7 +51,7 @@ A file of faults (TOML or JSON):
   probability = 0.05
   burst = 3
 
-Every name is in docs/local-kinesis.md; a name that is wrong is answered with those that exist.
+Every name is in docs/lab/local-kinesis.md; a name that is wrong is answered with those that exist.
 """
 
 

@@ -1,4 +1,4 @@
-"""The tables of ``docs/experiments.md``, made from the model's JSON schema:
+"""The tables of ``docs/lab/experiments.md``, made from the model's JSON schema:
 ``python -m shardlane_lab.experiment.fields`` prints them, and a test compares the page."""
 
 from __future__ import annotations

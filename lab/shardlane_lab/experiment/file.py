@@ -1,7 +1,7 @@
 """The experiment file: what is sent, who reads, under which conditions, and what goes wrong.
 
 The docstrings of the fields are their descriptions, from which the tables in
-``docs/experiments.md`` are made (``fields``).
+``docs/lab/experiments.md`` are made (``fields``).
 """
 
 from __future__ import annotations

@@ -1,0 +1,469 @@
+"""Facts in, findings out: each status, each note, each prospect, and what is advised."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from shardlane_cli.diagnosis import (
+    TOLERANCE_MS,
+    Facts,
+    Logged,
+    Standstill,
+    Status,
+    advice,
+    diagnose,
+    find_standstill,
+    has_passed,
+    prospect,
+    still_failing,
+)
+from shardlane_cli.mappings import Mapping, Point, Series, mapping_from, queries
+from shardlane_cli.stuck import as_json, text
+from tests.cli.made import (
+    BUCKET_ARN,
+    CONSUMER_ARN,
+    HOUR_MS,
+    MINUTE_MS,
+    NOW_MS,
+    QUEUE_ARN,
+    SEQUENCE,
+    STREAM_ARN,
+    counted,
+    facts,
+    failing,
+    held,
+    mapping,
+    series,
+)
+
+BUSY = counted(
+    IteratorAge=series(900.0, 900.0), Invocations=series(30.0), IncomingRecords=series(600.0)
+)
+REPAIRED = failing(last_ms=NOW_MS - 3 * MINUTE_MS - 30_000, longest_gap_ms=16_000)
+QUIET = counted(
+    IteratorAge=series(600_000.0, last_ms=NOW_MS - 4 * MINUTE_MS),
+    Invocations=series(2.0, last_ms=NOW_MS - 4 * MINUTE_MS),
+)
+"""Nothing was measured since the record failed last."""
+REPAIRED_IN_TIME = counted(
+    IteratorAge=series(35_000.0, 95_000.0), Errors=series(8.0, 5.0), Invocations=series(8.0, 6.0)
+)
+FAILS = counted(Errors=series(1.0), Invocations=series(2.0))
+
+
+def standing(minutes: int, periods: int | None = None) -> Standstill:
+    since_ms = NOW_MS - minutes * MINUTE_MS
+    return Standstill(from_ms=0, to_ms=0, since_ms=since_ms, periods=periods or minutes)
+
+
+STATUSES = [
+    (Status.DISABLED, facts(mapping=mapping(state="Disabled"), held=(held(),))),
+    (Status.DISABLED, facts(mapping=mapping(state="Disabling"))),
+    (Status.NO_STREAM, facts(stream={"StreamStatus": "DELETING"})),
+    (Status.MOVING, facts(stream={"StreamStatus": "UPDATING"}, counted=BUSY)),
+    (Status.THROTTLED, facts(function={"ReservedConcurrentExecutions": 0})),
+    (Status.THROTTLED, facts(counted=counted(Throttles=series(5.0)))),
+    (Status.MOVING, facts(counted=counted(Throttles=series(5.0), Invocations=series(1.0)))),
+    (Status.BLOCKED, facts(held=(held(),), counted=BUSY)),
+    (Status.LOOKS_BLOCKED, facts(standstill=standing(60), counted=BUSY)),
+    (Status.BLOCKED, facts(standstill=standing(5), counted=FAILS)),
+    (
+        Status.BLOCKED,
+        facts(
+            standstill=standing(5),
+            held=(held(None),),
+            mapping=mapping(last_result="PROBLEM: Function call failed"),
+        ),
+    ),
+    (Status.LOOKS_BLOCKED, facts(standstill=standing(2), counted=FAILS)),
+    (Status.LOOKS_BLOCKED, facts(standstill=standing(5), function={}, counted=BUSY)),
+    (
+        Status.LOOKS_BLOCKED,
+        facts(counted=counted(IteratorAge=series(6e4), Errors=series(3), Invocations=series(3))),
+    ),
+    (Status.RECOVERING, facts(held=(held(REPAIRED),), counted=BUSY)),
+    (
+        Status.LOOKS_BLOCKED,
+        facts(standstill=standing(2), invoked=(NOW_MS - 36_000, NOW_MS - 20_000)),
+    ),
+    (Status.RECOVERING, facts(standstill=standing(2), invoked=(NOW_MS - 66_000, NOW_MS - 50_000))),
+    (Status.MOVING, facts(logged=Logged(failing=(REPAIRED,)), counted=QUIET)),
+    (Status.RECOVERING, facts(counted=REPAIRED_IN_TIME)),
+    (Status.RECOVERING, facts(standstill=standing(2), counted=REPAIRED_IN_TIME)),
+    (Status.MOVING, facts(counted=FAILS)),
+    (Status.IDLE, facts(counted=counted(IteratorAge=series(9e9, last_ms=NOW_MS - 11 * MINUTE_MS)))),
+    (
+        Status.NOT_POLLING,
+        facts(mapping=mapping(event_counts=True), counted=counted(IncomingRecords=series(9.0))),
+    ),
+    (
+        Status.NOT_POLLING,
+        facts(
+            mapping=mapping(event_counts=True),
+            counted=counted(PolledEventCount=series(60.0, last_ms=NOW_MS - 11 * MINUTE_MS)),
+        ),
+    ),
+    (
+        Status.IDLE,
+        facts(mapping=mapping(event_counts=True), counted=counted(PolledEventCount=series(60.0))),
+    ),
+    (
+        Status.BEHIND,
+        facts(counted=counted(IteratorAge=series(61_000.0, 61_000.0), Invocations=series(1.0))),
+    ),
+    (Status.TOO_EARLY, facts(counted=BUSY | counted(IteratorAge=series(900.0)))),
+    (Status.TOO_EARLY, facts(counted=BUSY | counted(IteratorAge=series(9e4, last_ms=NOW_MS)))),
+    (Status.TOO_EARLY, facts(counted=BUSY | counted(IteratorAge=series(1.0, 9e4, last_ms=NOW_MS)))),
+    (Status.MOVING, facts(counted=BUSY)),
+    (Status.IDLE, facts()),
+    (Status.UNKNOWN, facts(counted=counted(IncomingRecords=series(5.0)))),
+    (Status.UNKNOWN, facts(unread=("CloudWatch metrics: no permission",))),
+]
+
+
+@pytest.mark.parametrize(
+    ("status", "known"),
+    STATUSES,
+    ids=[f"{index}-{status.value}" for index, (status, _) in enumerate(STATUSES)],
+)
+def test_status(status: Status, known: Facts) -> None:
+    assert diagnose(known, NOW_MS).status is status
+
+
+# --- standing still ---------------------------------------------------------------------------
+
+ARRIVED_MS = NOW_MS - 20 * MINUTE_MS
+
+
+def ages_of_a_record(minutes: int, *, measured_at_ms: int) -> Series:
+    """What is measured of one record, each minute that many milliseconds after its start."""
+    starts = range(NOW_MS - minutes * MINUTE_MS, NOW_MS, MINUTE_MS)
+    return series(*(start + measured_at_ms - ARRIVED_MS for start in starts))
+
+
+@pytest.mark.parametrize("measured_at_ms", [0, 1_000, 31_700, 59_999])
+@pytest.mark.parametrize("minutes", [2, 8])
+def test_an_age_that_grows_with_the_clock_stands_and_bounds_the_arrival(
+    minutes: int, measured_at_ms: int
+) -> None:
+    found = find_standstill(ages_of_a_record(minutes, measured_at_ms=measured_at_ms), NOW_MS)
+    assert found is not None
+    assert found.from_ms <= ARRIVED_MS <= found.to_ms
+    assert found.to_ms - found.from_ms <= MINUTE_MS + 2 * TOLERANCE_MS
+    assert (found.since_ms, found.periods) == (NOW_MS - minutes * MINUTE_MS, minutes)
+
+
+@pytest.mark.parametrize("minutes", [2, 3, 4])
+@pytest.mark.parametrize("into_the_minute_ms", [1_000, 20_000])
+def test_it_still_stands_when_another_minute_has_only_begun(
+    minutes: int, into_the_minute_ms: int
+) -> None:
+    ages = ages_of_a_record(minutes, measured_at_ms=59_000)
+    newest = Point(NOW_MS, NOW_MS + into_the_minute_ms - ARRIVED_MS)
+    assert find_standstill((*ages, newest), NOW_MS + into_the_minute_ms) is not None
+
+
+def test_measurements_at_several_times_of_the_minute_narrow_it() -> None:
+    starts = [NOW_MS - n * MINUTE_MS for n in (5, 4, 3, 2, 1)]
+    measured = zip(starts, (2_000, 58_000, 30_000, 15_000, 9_000), strict=True)
+    found = find_standstill(series(*(start + at - ARRIVED_MS for start, at in measured)), NOW_MS)
+    assert found is not None
+    assert found.from_ms <= ARRIVED_MS <= found.to_ms
+    assert found.to_ms - found.from_ms == 60_000 - 56_000 + 2 * TOLERANCE_MS
+
+
+@pytest.mark.parametrize(
+    "ages",
+    [
+        series(),
+        series(600_000.0),
+        series(*[600_000.0] * 8),
+        series(*(600_000.0 + 40_000 * n for n in range(8))),
+        series(*(600_000.0 - 60_000 * n for n in range(8))),
+        series(200.0, 900.0, 400.0, 1_100.0),
+        series(*(600_000.0 + 60_000 * n for n in range(8)), last_ms=NOW_MS - 7 * MINUTE_MS),
+    ],
+    ids=[
+        "nothing measured",
+        "measured once",
+        "late by a constant",
+        "falling behind, but moving",
+        "catching up",
+        "ages of seconds",
+        "not measured any more",
+    ],
+)
+def test_what_moves_does_not_stand(ages: Series) -> None:
+    assert find_standstill(ages, NOW_MS) is None
+
+
+def test_it_stands_only_since_it_stopped_moving() -> None:
+    found = find_standstill(series(*[1_000.0] * 5, *(60_000.0 * n for n in range(1, 7))), NOW_MS)
+    assert found is not None
+    # The last minute in which it moved is that in which the record arrived.
+    assert found.since_ms == NOW_MS - 7 * MINUTE_MS
+
+
+@pytest.mark.parametrize(
+    ("fields", "stands", "suspected"),
+    [
+        ({"invocations": 2}, False, True),
+        ({"invocations": 1}, False, False),
+        ({"invocations": 1}, True, True),
+        ({"last_ms": NOW_MS - 6 * MINUTE_MS}, True, False),
+        ({"last_ms": NOW_MS - 95_000, "longest_gap_ms": 10_000}, False, True),
+        ({"last_ms": NOW_MS - 96_000, "longest_gap_ms": 10_000}, False, False),
+    ],
+    ids=[
+        "failed twice",
+        "failed once",
+        "failed once, and it stands",
+        "long ago",
+        "overdue for a minute",
+        "overdue for longer",
+    ],
+)
+def test_which_record_of_the_log_still_fails(
+    fields: dict[str, Any], stands: bool, suspected: bool
+) -> None:
+    log = Logged(failing=(failing(**fields),))
+    assert bool(still_failing(log, stands=stands, now_ms=NOW_MS)) is suspected
+
+
+@pytest.mark.parametrize(
+    ("age_ms", "passed"), [(5 * MINUTE_MS, True), (13 * MINUTE_MS, False)], ids=["younger", "older"]
+)
+def test_a_record_is_passed_when_a_later_batch_was_younger(age_ms: float, passed: bool) -> None:
+    one = held(failing(last_ms=NOW_MS - MINUTE_MS), arrival_ms=NOW_MS - 12 * MINUTE_MS)
+    assert has_passed(one, series(age_ms)) is passed
+    # Measured before the last failure it proves nothing.
+    assert not has_passed(one, series(age_ms, last_ms=NOW_MS - 2 * MINUTE_MS))
+
+
+# --- what happens next ------------------------------------------------------------------------
+
+PROSPECTS: list[tuple[str, dict[str, Any], str, str, bool, bool]] = [
+    ("endless", {}, "without end", "those that expire are lost", True, False),
+    ("retries", {"retries": 3}, "up to 3 times", "dropped without a message", False, False),
+    (
+        "retries to a queue",
+        {"retries": 3, "on_failure": QUEUE_ARN},
+        "up to 3 times",
+        "without its payload",
+        False,
+        False,
+    ),
+    ("age", {"age_s": 600}, "until a record is 600 s old", "dropped", False, True),
+    (
+        "age to a bucket",
+        {"age_s": 600, "on_failure": BUCKET_ARN},
+        "600 s",
+        "with its payload",
+        False,
+        True,
+    ),
+    ("both", {"retries": 3, "age_s": 600}, "3 times or until", "dropped", False, True),
+    ("age beyond retention", {"age_s": 604_800}, "604800 s", "dropped", True, True),
+]
+
+
+@pytest.mark.parametrize(
+    ("settings", "first", "last", "lost", "gives_up"),
+    [each[1:] for each in PROSPECTS],
+    ids=[each[0] for each in PROSPECTS],
+)
+def test_prospect(
+    settings: dict[str, Any], first: str, last: str, lost: bool, gives_up: bool
+) -> None:
+    known = facts(mapping=mapping(**settings), stream={"RetentionPeriodHours": 48})
+    found = prospect(known, NOW_MS)
+    assert first in found.next[0]
+    assert last in found.next[-1]
+    assert found.lost_ms == (NOW_MS + 48 * HOUR_MS if lost else None)
+    assert found.gives_up_ms == (NOW_MS + settings["age_s"] * 1000 if gives_up else None)
+    assert prospect(known, None)[1:] == (None, None)  # without the arrival no time is said
+
+
+def test_a_bisect_is_said_to_be_where_it_is() -> None:
+    assert "in halves" in prospect(facts(mapping=mapping(bisect=True)), None).next[1]
+    reported = prospect(facts(mapping=mapping(bisect=True, partial=True)), None)
+    assert "from the first record that the function reported as failed, " in reported.next[0]
+    assert "at that record" in reported.next[1]
+
+
+# --- the report -------------------------------------------------------------------------------
+
+
+def told(known: Facts, *, keys: bool = False) -> str:
+    """The text, with its line breaks made spaces."""
+    written = text([diagnose(known, NOW_MS)], NOW_MS, keys=keys)
+    assert max(len(line) for line in written.splitlines()) <= 80
+    return " ".join(written.replace(" \\\n", "\n").split())
+
+
+def test_the_report_of_a_blocked_mapping_says_all_that_is_asked_within_80_columns() -> None:
+    written = told(facts(held=(held(),), counted=BUSY), keys=True)
+    for part in (
+        "billing BLOCKED 900 ms late (IteratorAge of 1 min ago)",
+        f"at record {SEQUENCE} of shardId-000000000001, key bob, 16 bytes",
+        "(10 min), 9 invocations, at least 27 attempts, the last 1 min ago: ValueError",
+        "Lambda retries the whole batch without end",
+        "lost to retention: ",
+        f"shardlane peek --stream order-events --sequence {SEQUENCE}",
+        "--maximum-retry-attempts 3",
+    ):
+        assert part in written
+
+
+def test_a_key_is_shown_as_a_hash_unless_it_is_asked_for() -> None:
+    known = facts(held=(held(partition_key="alice@example.org"),))
+    finding = diagnose(known, NOW_MS)
+    assert "alice" not in told(known)
+    assert "alice" not in json.dumps(as_json(finding, keys=False))
+    assert "alice" in json.dumps(as_json(finding, keys=True))
+    keyless = facts(held=(held(partition_key=None),))
+    assert "key none" in told(keyless)
+
+
+def test_what_was_found_by_its_age_says_that_it_is_inferred() -> None:
+    by_age = facts(held=(held(None),), standstill=standing(2))
+    written = told(by_age)
+    assert "LOOKS BLOCKED" in written
+    assert "found by the iterator age" in written
+    (block,) = as_json(diagnose(by_age, NOW_MS), keys=False)["blocks"]
+    assert (block["certain"], block["since_ms"]) == (False, NOW_MS - 2 * MINUTE_MS)
+
+
+def test_a_standstill_at_a_record_that_was_not_found_still_says_what_comes_next() -> None:
+    written = told(facts(standstill=standing(60)))
+    assert "at a record that was not found" in written
+    assert "next: Lambda retries the whole batch without end" in written
+
+
+def test_losses_are_noted_before_troubles() -> None:
+    known = facts(
+        mapping=mapping(on_failure=QUEUE_ARN, event_counts=True),
+        counted=counted(
+            DroppedEventCount=series(2.0, 3.0),
+            OnFailureDestinationDeliveredEventCount=series(4.0),
+            Errors=series(6.0),
+        ),
+        waiting=7,
+        parked_keys=2,
+        logged=Logged(errors=(("KeyError", 6),), not_started="table: throttled"),
+    )
+    assert diagnose(known, NOW_MS).notes == (
+        "5 records given up and dropped in the last 60 min",
+        "4 records given up and sent to the on-failure destination in the last 60 min",
+        f"messages waiting at {QUEUE_ARN}: 7",
+        "6 invocations of the function failed in the last 60 min",
+        "parked keys: 2 (shardlane parked --function billing)",
+        "errors in the log: KeyError (6)",
+        "the processor started nothing: table: throttled",
+    )
+
+
+def test_without_event_counts_what_was_given_up_follows_from_failures_and_retries() -> None:
+    known = facts(mapping=mapping(retries=2), counted=counted(Errors=series(3.0, 4.0)))
+    assert diagnose(known, NOW_MS).notes[0] == (
+        "about 2 batches given up and dropped without a message in the last 60 min, by the failed "
+        "invocations and 2 retries each"
+    )
+    named = facts(mapping=mapping(retries=2), logged=Logged(failing=(failing(invocations=3),)))
+    assert diagnose(named, NOW_MS).notes[0] == (
+        f"record {SEQUENCE} was given up in the last 60 min: ValueError: a bad amount"
+    )
+
+
+ADVICE = [
+    (facts(mapping=mapping(state="Disabled")), "update-event-source-mapping --enabled"),
+    (facts(function={"ReservedConcurrentExecutions": 0}), "delete-function-concurrency"),
+    (facts(counted=counted(Throttles=series(5.0))), "raise the function's reserved concurrency"),
+    (facts(stream={"StreamStatus": "CREATING"}), "describe-stream-summary"),
+    (
+        facts(mapping=mapping(event_counts=True), counted=counted(IncomingRecords=series(9.0))),
+        "check that the function's role may read the stream",
+    ),
+    (facts(counted=counted(IteratorAge=series(9e4, 9e4))), "ParallelizationFactor is 1"),
+    (facts(counted=counted(IteratorAge=series(9e4))), "ask again in two minutes"),
+    (facts(held=(held(),)), "ReportBatchItemFailures"),
+    (facts(mapping=mapping(on_failure=QUEUE_ARN), waiting=1), "redrive --from-sqs failed"),
+    (facts(mapping=mapping(on_failure=BUCKET_ARN), waiting=1), "redrive --from-s3 s3://failed"),
+]
+
+
+@pytest.mark.parametrize(("known", "part"), ADVICE, ids=[part for _, part in ADVICE])
+def test_advice(known: Facts, part: str) -> None:
+    assert any(part in " ".join(each) for each in advice(diagnose(known, NOW_MS)))
+
+
+def test_nothing_is_advised_where_nothing_is_wrong() -> None:
+    assert list(advice(diagnose(facts(counted=BUSY), NOW_MS))) == []
+
+
+def test_a_bounded_mapping_is_not_told_to_bound_its_retries() -> None:
+    bounded = facts(mapping=mapping(retries=3, partial=True), held=(held(),))
+    assert "maximum-retry" not in str(list(advice(diagnose(bounded, NOW_MS))))
+
+
+# --- mappings ---------------------------------------------------------------------------------
+
+
+def test_a_mapping_is_read_from_the_services_answer() -> None:
+    answer = {
+        "UUID": "u",
+        "FunctionArn": "arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
+        "EventSourceArn": CONSUMER_ARN,
+        "State": "Enabled",
+        "LastProcessingResult": "OK",
+        "BatchSize": 70,
+        "MaximumRetryAttempts": 7,
+        "MaximumRecordAgeInSeconds": 600,
+        "BisectBatchOnFunctionError": True,
+        "FunctionResponseTypes": ["ReportBatchItemFailures"],
+        "ParallelizationFactor": 3,
+        "TumblingWindowInSeconds": 30,
+        "DestinationConfig": {"OnFailure": {"Destination": QUEUE_ARN}},
+        "MetricsConfig": {"Metrics": ["EventCount"]},
+        "StartingPosition": "LATEST",
+        "FilterCriteria": {"Filters": [{"Pattern": "{}"}]},
+    }
+    found = mapping_from(answer)
+    assert found == Mapping(
+        uuid="u",
+        function="billing:live",
+        source_arn=CONSUMER_ARN,
+        last_result="OK",
+        batch_size=70,
+        retries=7,
+        age_s=600,
+        bisect=True,
+        partial=True,
+        parallelization=3,
+        on_failure=QUEUE_ARN,
+        event_counts=True,
+        tumbling_window_s=30,
+        starting_position="LATEST",
+        filters=("{}",),
+    )
+    assert (found.stream, found.stream_arn) == ("order-events", STREAM_ARN)
+    assert found.consumer == "billing-efo"
+
+
+def test_what_the_service_leaves_out_is_its_default() -> None:
+    bare = {"UUID": "u", "FunctionArn": "billing", "EventSourceArn": STREAM_ARN}
+    found = mapping_from(bare | {"DestinationConfig": {"OnFailure": {}}})
+    assert found == Mapping(uuid="u", function="billing", source_arn=STREAM_ARN)
+    assert found.consumer is None
+
+
+def test_metrics_are_asked_with_the_dimensions_that_the_service_gives_them() -> None:
+    efo = mapping(source_arn=CONSUMER_ARN, event_counts=True, function="billing:live")
+    asked = {query["Id"]: query["MetricStat"]["Metric"]["Dimensions"] for query in queries(efo)}
+    assert asked["mIteratorAge"] == [{"Name": "FunctionName", "Value": "billing"}]
+    assert asked["mPolledEventCount"] == [{"Name": "EventSourceMappingUUID", "Value": efo.uuid}]
+    assert asked["mIncomingRecords"] == [{"Name": "StreamName", "Value": "order-events"}]
+    assert "mPolledEventCount" not in {each["Id"] for each in queries(mapping())}

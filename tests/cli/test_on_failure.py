@@ -1,0 +1,354 @@
+"""On-failure messages: what is read from them, what is sent again, and in which order."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import boto3
+import pytest
+from botocore.response import StreamingBody
+from moto import mock_aws
+from moto.sqs.models import SQSBackend
+
+from shardlane.errors import ShardlaneError
+from shardlane.record import RawRecord
+from shardlane_cli.on_failure import (
+    HIDDEN_S,
+    OnFailureMessage,
+    bucket,
+    labelled,
+    messages_in,
+    queue,
+    resend,
+    send_again,
+    why_not_whole,
+)
+from tests.cli.made import STREAM_ARN
+from tests.support.entries import entry, sequence
+from tests.shardlane.parking.table_fixtures import credentials
+
+__all__ = ["credentials"]
+
+MESSAGE: dict[str, Any] = {
+    "requestContext": {
+        "requestId": "7a3c",
+        "functionArn": "arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
+        "condition": "RetryAttemptsExhausted",
+        "approximateInvokeCount": 4,
+    },
+    "responseContext": {"statusCode": 200, "executedVersion": "$LATEST"},
+    "version": "1.0",
+    "timestamp": "2026-11-30T08:00:00.000Z",
+    "KinesisBatchInfo": {
+        "shardId": "shardId-000000000001",
+        "startSequenceNumber": "100",
+        "endSequenceNumber": "120",
+        "approximateArrivalOfFirstRecord": "2026-11-30T07:59:00.000Z",
+        "approximateArrivalOfLastRecord": "2026-11-30T07:59:09.000Z",
+        "batchSize": 3,
+        "streamArn": STREAM_ARN,
+    },
+}
+READ = OnFailureMessage(
+    function_arn="arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
+    condition="RetryAttemptsExhausted",
+    invocations=4,
+    at="2026-11-30T08:00:00.000Z",
+    stream_arn=STREAM_ARN,
+    shard_id="shardId-000000000001",
+    first="100",
+    last="120",
+    size=3,
+)
+
+
+def test_the_message_of_a_queue_has_no_records() -> None:
+    assert messages_in(json.dumps(MESSAGE)) == [READ]
+    assert READ.stream == "order-events"
+
+
+def test_the_object_of_a_bucket_has_the_batch_in_a_string() -> None:
+    payload = json.dumps({"Records": [entry(1, "alice")]})
+    (found,) = messages_in(json.dumps(MESSAGE | {"payload": payload}))
+    assert found.entries == (entry(1, "alice"),)
+
+
+WRAPPED: list[tuple[str, Callable[[str], Any]]] = [
+    ("notification", lambda text: {"Type": "Notification", "Message": text}),
+    ("cli", lambda text: {"Messages": [{"Body": text}]}),
+]
+
+
+@pytest.mark.parametrize("wrap", [wrap for _, wrap in WRAPPED], ids=[name for name, _ in WRAPPED])
+def test_it_may_be_wrapped(wrap: Callable[[str], Any]) -> None:
+    assert messages_in(json.dumps(wrap(json.dumps(MESSAGE)))) == [READ]
+
+
+def ranged(**fields: str) -> str:
+    return json.dumps(MESSAGE | {"KinesisBatchInfo": MESSAGE["KinesisBatchInfo"] | fields})
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("{", "not JSON"),
+        ("null", "no on-failure message of a Kinesis mapping"),
+        ("{}", "'KinesisBatchInfo' is missing"),
+        ('{"Messages": []}', "no message in it"),
+        (json.dumps(MESSAGE | {"payload": "{"}), "no on-failure message"),
+        (json.dumps(MESSAGE | {"KinesisBatchInfo": {"streamArn": "a", "shardId": "b"}}), "missing"),
+        (ranged(startSequenceNumber="1; rm"), "no on-failure message"),
+    ],
+    ids=["broken", "null", "empty", "no messages", "broken payload", "no range", "no number"],
+)
+def test_what_is_no_message_is_said_to_be_none(text: str, said: str) -> None:
+    with pytest.raises(ShardlaneError, match=said):
+        messages_in(text)
+
+
+# --- sending the records of one message -------------------------------------------------------
+
+
+class Function:
+    """Fails for some sequence numbers."""
+
+    def __init__(self, *failing: str) -> None:
+        self.failing = set(failing)
+        self.sent: list[RawRecord] = []
+
+    def __call__(self, sent: RawRecord) -> str:
+        self.sent.append(sent)
+        return "bad" if sent["kinesis"]["sequenceNumber"] in self.failing else ""
+
+    @property
+    def numbers(self) -> list[str]:
+        return [each["kinesis"]["sequenceNumber"] for each in self.sent]
+
+
+BATCH = (entry(1, "alice"), entry(2, "bob"), entry(3, "alice"), entry(4, "bob"))
+NUMBERS = [each["kinesis"]["sequenceNumber"] for each in BATCH]
+
+
+def test_all_handled_is_done_and_every_entry_is_labelled() -> None:
+    function = Function()
+    assert resend("m", BATCH, function) == (True, "4 handled (unordered)")
+    assert function.numbers == NUMBERS
+    assert all(each["shardlane"]["unordered"] for each in function.sent)
+
+
+def test_a_label_keeps_what_is_there() -> None:
+    inner = entry(1, "alice") | {"shardlane": {"sub_sequence_number": 2}}
+    assert labelled(inner)["shardlane"] == {"sub_sequence_number": 2, "unordered": True}
+    assert inner["shardlane"] == {"sub_sequence_number": 2}
+
+
+def test_behind_a_failure_no_record_of_its_key_is_sent_and_the_message_stays() -> None:
+    function = Function(NUMBERS[0])
+    done, report = resend("m", BATCH, function)
+    assert function.numbers == [NUMBERS[0], NUMBERS[1], NUMBERS[3]]
+    assert not done
+    assert report == (
+        "2 handled (unordered), 1 failed, 1 held back behind a failed one: " + f"{NUMBERS[0]}: bad"
+    )
+
+
+def test_records_without_a_key_are_not_held_back_by_each_other() -> None:
+    batch = tuple(entry(n, "") for n in (1, 2))
+    for each in batch:
+        del each["kinesis"]["partitionKey"]
+    function = Function(NUMBERS[0])
+    assert resend("m", batch, function)[1].startswith("1 handled (unordered), 1 failed")
+
+
+def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
+    path = tmp_path / "journal"
+    resend("m", BATCH, Function(NUMBERS[0]), path)
+    with path.open("a", encoding="utf-8") as file:
+        file.write(f"m {NUMBERS[0]}")  # cut off at the end of a line
+    corrected = Function()
+    assert resend("m", BATCH, corrected, path) == (
+        True,
+        "2 handled (unordered), 2 done before",
+    )
+    assert corrected.numbers == [NUMBERS[0], NUMBERS[2]]
+    other = Function()
+    resend("another message", BATCH, other, path)
+    assert other.numbers == NUMBERS
+
+
+@pytest.mark.parametrize(
+    ("found", "whole_range", "part"),
+    [
+        (3, False, None),
+        (2, False, "1 of its 3 records have expired"),
+        (0, True, "3 of its 3 records have expired"),
+        (5, False, "had 3 of the 5 records in its range"),
+        (5, True, None),
+    ],
+    ids=["whole", "one expired", "all expired", "more than the batch", "more, agreed"],
+)
+@pytest.mark.parametrize("first", [100, 101], ids=["from its first", "its first has expired"])
+def test_a_range_is_sent_only_if_it_is_the_batch(
+    first: int, found: int, whole_range: bool, part: str | None
+) -> None:
+    """Where the mapping filters, what it dropped fills the gap that expired ones left."""
+    entries = tuple({"kinesis": {"sequenceNumber": str(first + n)}} for n in range(found))
+    reason = why_not_whole(READ, entries, whole_range=whole_range) or ""
+    if first == 101 and found >= READ.size:
+        part = "its first record has expired"
+    assert reason == "" if part is None else part in reason
+
+
+# --- queues and buckets -----------------------------------------------------------------------
+
+
+class Account:
+    """SQS and S3 of moto's; ``lambda`` is this object, and handles records unless ``failing``."""
+
+    def __init__(self) -> None:
+        self.sqs = boto3.client("sqs", region_name="eu-west-1")
+        self.s3 = boto3.client("s3", region_name="us-east-1")
+        self.url = self.sqs.create_queue(QueueName="failed")["QueueUrl"]
+        self.s3.create_bucket(Bucket="failed")
+        self.failing = False
+        self.invoked: list[tuple[str, str]] = []
+
+    def __call__(self, service: str, *, answer_within_s: float | None = None) -> Any:
+        return {"sqs": self.sqs, "s3": self.s3, "lambda": self}[service]
+
+    def get_function_configuration(self, **request: str) -> Any:
+        return {"Timeout": 30}
+
+    def invoke(self, **request: Any) -> Any:
+        (record,) = json.loads(request["Payload"])["Records"]
+        number = record["kinesis"]["sequenceNumber"]
+        self.invoked.append((request["FunctionName"], number))
+        failures = [{"itemIdentifier": number}] if self.failing else []
+        body = json.dumps({"batchItemFailures": failures}).encode()
+        return {"Payload": StreamingBody(io.BytesIO(body), len(body))}
+
+    def message(self, function: str = "billing", *positions: int) -> str:
+        """With its payload, so that no stream is needed."""
+        request = MESSAGE["requestContext"] | {
+            "functionArn": f"arn:aws:lambda:eu-west-1:123456789012:function:{function}:live"
+        }
+        payload = {"Records": [entry(position, f"key-{position}") for position in positions]}
+        return json.dumps(MESSAGE | {"requestContext": request, "payload": json.dumps(payload)})
+
+    def send(self, *bodies: str) -> None:
+        for body in bodies:
+            self.sqs.send_message(QueueUrl=self.url, MessageBody=body)
+
+    def waiting(self) -> int:
+        return queue(self.sqs, self.url, 30)[0]
+
+
+@pytest.fixture
+def account(credentials: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Account]:
+    real = SQSBackend.receive_message
+    monkeypatch.setattr(
+        SQSBackend,
+        "receive_message",
+        lambda self, name, count, wait_s, *more: real(self, name, count, 0, *more),
+    )
+    with mock_aws():
+        made = Account()
+        yield made
+        made.sqs.close()
+        made.s3.close()
+
+
+def run(account: Account, **options: Any) -> int:
+    """``shardlane redrive --from-sqs failed --yes``, or what ``options`` say."""
+    given = {
+        "from_s3": None,
+        "from_sqs": "failed",
+        "function": None,
+        "journal": None,
+        "whole_range": False,
+        "dry_run": False,
+        "yes": True,
+    }
+    clients: Any = account
+    return send_again(argparse.Namespace(**given | options), clients)
+
+
+def test_a_queues_message_is_deleted_when_all_its_records_are_done(account: Account) -> None:
+    account.send(account.message("billing", 1, 2))
+    assert run(account, dry_run=True) == 0
+    assert (account.waiting(), account.invoked) == (1, [])
+    assert run(account) == 0
+    names = {function for function, _ in account.invoked}
+    assert names == {"arn:aws:lambda:eu-west-1:123456789012:function:billing:live"}
+    assert len(account.invoked) == 2
+    assert account.waiting() == 0
+
+
+def test_a_message_that_is_kept_is_there_for_others_right_after(account: Account) -> None:
+    account.failing = True
+    account.send(*[account.message("billing", 1)] * 2)
+    assert run(account) == 1
+    assert (len(account.invoked), account.waiting()) == (2, 2)
+    account.failing = False
+    assert run(account) == 0
+
+
+def test_what_is_of_another_function_or_no_message_is_left_alone(
+    account: Account, capsys: pytest.CaptureFixture[str]
+) -> None:
+    account.send(account.message("shipping", 1), "hello", account.message("billing", 2))
+    assert run(account, function="billing") == 1
+    said = " ".join(capsys.readouterr().out.split())
+    assert (said.count("kept, "), said.count("deleted, ")) == (2, 1)
+    assert "it is of shipping:live" in said
+    assert "not JSON" in said
+    assert [function for function, _ in account.invoked] == ["billing"]
+    assert account.waiting() == 2
+
+
+def test_a_message_stays_hidden_while_its_records_run(account: Account) -> None:
+    hidden: list[int] = []
+    account.sqs.meta.events.register(
+        "before-call.sqs.ChangeMessageVisibility",
+        lambda params, **_: hidden.append(json.loads(params["body"])["VisibilityTimeout"]),
+    )
+    account.send(account.message("billing", 1, 2))
+    run(account, function="billing")
+    assert hidden == [30 + HIDDEN_S, 30 + HIDDEN_S]
+
+
+def test_a_buckets_objects_are_taken_in_order_below_the_prefix(account: Account) -> None:
+    for name, position in (("a/2", 2), ("a/1", 1), ("b/3", 3)):
+        account.s3.put_object(Bucket="failed", Key=name, Body=account.message("billing", position))
+    assert run(account, from_s3="s3://failed/a/") == 0
+    assert [number for _, number in account.invoked] == [sequence(1), sequence(2)]
+    left = account.s3.list_objects_v2(Bucket="failed")["Contents"]
+    assert [each["Key"] for each in left] == ["b/3"]
+
+
+def test_a_queue_is_named_by_name_arn_or_url(account: Account) -> None:
+    account.send("x")
+    for name in ("failed", "arn:aws:sqs:eu-west-1:123456789012:failed", account.url):
+        assert queue(account.sqs, name, 30)[0] == 1
+
+
+def test_a_bucket_is_named_by_its_url(account: Account) -> None:
+    assert bucket(account.s3, "s3://failed")[0] == 0
+    for wrong in ("failed", "https://failed/x", "s3:///x"):
+        with pytest.raises(ShardlaneError, match="is not s3://BUCKET"):
+            bucket(account.s3, wrong)
+
+
+def test_a_kept_message_that_comes_back_during_the_run_does_not_end_it(account: Account) -> None:
+    _, letters = queue(account.sqs, account.url, 30)
+    account.send("kept")
+    kept = next(letters)
+    kept.hold(0)
+    account.send("behind it")
+    assert [each.text for each in letters] == ["behind it"]
+    assert account.waiting() == 2

@@ -1,0 +1,260 @@
+"""``parked`` and ``redrive`` on a table of moto's, with a function that answers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import boto3
+import pytest
+from botocore.stub import Stubber
+
+from shardlane.clock import SystemClock
+from shardlane.errors import ShardlaneError
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.stores import Tries, key_hash
+from shardlane_cli import parked as parked_command
+from shardlane_cli import redrive
+from shardlane_cli.main import main
+from tests.cli.made import STREAM_ARN
+from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
+from tests.shardlane.parking.table_fixtures import credentials, dynamodb, one_dynamodb
+
+__all__ = ["credentials", "dynamodb", "one_dynamodb"]
+
+LOT = ("--table", TABLE, "--consumer", CONSUMER)
+NOW_MS = 1_780_000_001_000 + 3 * 60_000
+Say = Callable[..., str]
+
+
+@pytest.fixture
+def say(
+    dynamodb: DynamoDBParkingStore,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> Say:
+    """Runs a command and returns what it says, with its line breaks made spaces."""
+    monkeypatch.setattr(SystemClock, "wall_ms", staticmethod(lambda: NOW_MS))
+
+    def said(command: str, *arguments: str, status: int = 0) -> str:
+        found = main([command, *arguments, *LOT])
+        written = capsys.readouterr()
+        assert found == status, written
+        widest = max((len(line) for line in written.out.splitlines()), default=0)
+        assert widest <= 80 or "--json" in arguments
+        return " ".join((written.out + written.err).replace(" \\\n", "\n").split())
+
+    return said
+
+
+def tried(store: DynamoDBParkingStore, **tries: Tries) -> None:
+    for each in store.keys(CONSUMER):
+        assert store.reschedule(each, tries[each.key])
+
+
+def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
+    say: Say, dynamodb: DynamoDBParkingStore
+) -> None:
+    soon = Tries(2, NOW_MS - 60_000, NOW_MS + 61_000)
+    given_up = Tries(30, NOW_MS - 25 * 3_600_000, NOW_MS + 3_600_000)
+    dynamodb.park_first(parked_key("bob", since_ms=2), parked(1, "bob", attempts=30))
+    dynamodb.park_first(parked_key("alice", since_ms=1), parked(2, reason="ValueError:\n  x"))
+    dynamodb.park_behind(CONSUMER, ALICE, [parked(3), parked(4)])
+    tried(dynamodb, alice=soon, bob=given_up)
+    written = say("parked", "--keys")
+    assert "KEY SINCE RECORDS TRIES NEXT TRY REASON" in written
+    assert written.index("alice") < written.index("bob")
+    assert "3 3 in 1 min 1 s ValueError: x" in written
+    assert "1 30 redrive it RuntimeError: boom" in written
+    assert "alice" not in say("parked")
+    alice, bob = json.loads(say("parked", "--json"))
+    assert (alice["key_hash"], alice["records"], alice["attempts"]) == (ALICE, 3, 3)
+    assert (alice["next_try_ms"], bob["rests"]) == (NOW_MS + 61_000, True)
+
+
+def test_an_empty_lot_says_so(say: Say) -> None:
+    assert say("parked") == "no key is parked"
+    assert say("parked", "--key", "alice") == f"no key is parked for {CONSUMER}"
+
+
+def test_a_key_that_is_not_parked_is_told_from_those_that_are(
+    say: Say, dynamodb: DynamoDBParkingStore
+) -> None:
+    dynamodb.park_first(parked_key(), parked(1))
+    for command in ("parked", "redrive"):
+        said = say(command, "--key", "alicia")
+        assert said == f"no key 'alicia' is parked for {CONSUMER} (1 other is)"
+    dynamodb.park_first(parked_key("bob"), parked(2, "bob"))
+    assert "(2 others are)" in say("parked", "--key", "alicia")
+    assert say("parked", "--key", "alicia", "--json") == "[]"
+
+
+def test_the_records_of_a_key_are_listed_without_their_payload(
+    say: Say, dynamodb: DynamoDBParkingStore
+) -> None:
+    dynamodb.park_first(parked_key(), parked(1, data=b"a secret", reason="x" * 200))
+    large = dynamodb.fitted(parked(2, data=b"x" * 400_000, sub_sequence_number=7))
+    dynamodb.park_behind(CONSUMER, ALICE, [large])
+    written = say("parked", "--key", "alice")
+    assert "8 bytes" in written
+    assert "over 350,000 bytes" in written
+    assert f"{large.sequence_number}/7" in written
+    assert "x" * 77 + "…" in written
+    records = json.loads(say("parked", "--key", "alice", "--json"))
+    assert [each["size_bytes"] for each in records] == [8, None]
+    assert "secret" not in written + str(records)
+
+
+def test_a_key_is_found_by_the_start_of_its_hash(say: Say, dynamodb: DynamoDBParkingStore) -> None:
+    dynamodb.park_first(parked_key(), parked(1))
+    for start in (ALICE[:6], ALICE, f"sha256:{ALICE[:12]}…", ALICE[:8].upper()):
+        assert parked(1).sequence_number in say("parked", "--key-hash", start)
+
+
+@pytest.mark.parametrize(
+    ("start", "said"),
+    [("ab", "at least 6 hexadecimal"), ("nothex!", "at least 6"), ("000000", "0 parked keys have")],
+    ids=str,
+)
+def test_a_start_that_names_no_key_is_refused(start: str, said: str, say: Say) -> None:
+    assert said in say("parked", "--key-hash", start, status=2)
+
+
+def test_a_parked_key_says_why_and_how_to_try_it_now(
+    say: Say, dynamodb: DynamoDBParkingStore
+) -> None:
+    dynamodb.park_first(parked_key(), parked(1))
+    written = say("parked", "--key", "alice", "--function", "billing")
+    assert "which began with: RuntimeError: boom. Next try: within 1 min." in written
+    assert written.endswith(f"redrive --function billing {' '.join(LOT)} --key alice")
+    by_hash = say("parked", "--key-hash", ALICE[:12], "--region", "eu-west-1")
+    assert by_hash.endswith(f"{' '.join(LOT)} --key-hash {ALICE[:12]} --region eu-west-1")
+    dynamodb.acquire(dynamodb.keys(CONSUMER)[0], "me", NOW_MS, NOW_MS + 1)
+    assert "Next try: right now." in say("parked", "--key", "alice")
+
+
+class OneFunction:
+    """Stands for the clients: Lambda's, with one function and its environment."""
+
+    def __init__(self, **variables: str) -> None:
+        self._variables = variables
+
+    def __call__(self, service: str, **options: Any) -> Any:
+        return self
+
+    def get_function_configuration(self, **request: str) -> Any:
+        assert request == {"FunctionName": "billing"}
+        return {"Environment": {"Variables": self._variables}} if self._variables else {}
+
+
+def lot(clients: Any, *arguments: str) -> tuple[str, str]:
+    import argparse
+
+    parser = argparse.ArgumentParser()
+    parked_command.add_lot(parser)
+    found = parked_command.Lot(clients, parser.parse_args(arguments))
+    return found.table, found.consumer
+
+
+def test_the_lot_is_given_or_the_functions() -> None:
+    function = OneFunction(PARKING_TABLE="t", PARKING_CONSUMER="c")
+    assert lot(function, "--function", "billing") == ("t", "c")
+    assert lot(function, "--function", "billing", "--consumer", "other") == ("t", "other")
+    assert lot(OneFunction(), "--table", "t", "--consumer", "c") == ("t", "c")
+
+
+def test_a_lot_that_nobody_names_is_asked_for() -> None:
+    with pytest.raises(ShardlaneError, match="which parking lot"):
+        lot(OneFunction())
+    with pytest.raises(ShardlaneError, match="billing parks nothing, unless its code names a"):
+        lot(OneFunction(), "--function", "billing")
+
+
+@pytest.mark.parametrize(
+    ("may_list", "known"), [(True, "; streams are read by: billing"), (False, "")]
+)
+def test_a_function_that_is_not_there_is_told_from_those_that_read_a_stream(
+    may_list: bool, known: str
+) -> None:
+    client = boto3.client("lambda", "eu-west-1")
+    with Stubber(client) as answers:
+        answers.add_client_error("get_function_configuration", "ResourceNotFoundException")
+        if may_list:
+            mapping = {"EventSourceArn": STREAM_ARN, "FunctionArn": "arn:aws:…:function:billing"}
+            answers.add_response("list_event_source_mappings", {"EventSourceMappings": [mapping]})
+        else:
+            answers.add_client_error("list_event_source_mappings", "AccessDeniedException")
+        with pytest.raises(ShardlaneError) as caught:
+            lot(lambda service: client, "--function", "biling")
+    assert str(caught.value) == f"there is no function 'biling' in eu-west-1{known}"
+
+
+# --- redrive ----------------------------------------------------------------------------------
+
+
+def test_each_key_is_asked_for_until_the_function_had_time_for_it(
+    say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number, key in enumerate(("alice", "bob")):
+        dynamodb.park_first(parked_key(key, since_ms=number), parked(number, key))
+    ends = [("no time", 40, None), ("lifted", 2, None), ("failed", 0, "4711")]
+    asked: list[Any] = []
+
+    def invoke(clients: Any, function: str, records: Any) -> Any:
+        (record,) = records
+        asked.append(record["shardlane"]["redrive"])
+        end, handled, at = ends.pop(0)
+        reason = "KeyError: 'id'" if end == "failed" else ""
+        done = {"end": end, "handled": handled, "skipped": 0, "reason": reason, "at": at}
+        return {"shardlane": {"redrive": {"keys": {asked[-1]["keys"][0]: done}}}}
+
+    monkeypatch.setattr(redrive, "invoke", invoke)
+    written = say("redrive", "--all", "--function", "billing", "--yes", "--keys", status=1)
+    assert written == (
+        "alice no longer parked, 42 records handled "
+        "bob still parked, 0 records handled, failed at 4711: KeyError: 'id'. "
+        "Correct the handler first; nothing was lost"
+    )
+    assert [each["keys"] for each in asked] == [[ALICE], [ALICE], [key_hash("bob")]]
+    assert all(each["consumer"] == CONSUMER for each in asked)
+
+
+def test_a_first_record_is_left_out_once_and_with_its_reason(
+    say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dynamodb.park_first(parked_key(), parked(1))
+    ends, asked = [("no time", 0), ("no time", 1), ("lifted", 0)], []
+
+    def invoke(clients: Any, function: str, records: Any) -> Any:
+        asked.append(records[0]["shardlane"]["redrive"].get("skip_first"))
+        end, skipped = ends.pop(0)
+        done = {"end": end, "handled": 0, "skipped": skipped, "reason": "", "at": None}
+        return {"shardlane": {"redrive": {"keys": {ALICE: done}}}}
+
+    monkeypatch.setattr(redrive, "invoke", invoke)
+    skip = ("--skip-first", "a test", "--function", "billing", "--yes")
+    assert "no longer parked, 0 records handled, 1 left out" in say(
+        "redrive", "--key", "alice", *skip
+    )
+    assert asked == ["a test", "a test", None]
+
+
+@pytest.mark.parametrize("answer", [None, "done", {"batchItemFailures": []}], ids=repr)
+def test_a_function_that_does_not_know_the_event_is_named(
+    answer: Any, say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dynamodb.park_first(parked_key(), parked(1))
+    monkeypatch.setattr(redrive, "invoke", lambda *given: answer)
+    said = say("redrive", "--key", "alice", "--function", "billing", "--yes", status=2)
+    assert "billing did not redrive: it has to return what process_partial_response" in said
+
+
+def test_for_workers_a_key_is_made_due(say: Say, dynamodb: DynamoDBParkingStore) -> None:
+    given_up = Tries(30, NOW_MS - 25 * 3_600_000, NOW_MS + 3_600_000)
+    dynamodb.park_first(parked_key(), parked(1))
+    tried(dynamodb, alice=given_up)
+    assert "would redrive 1 key with 1 record" in say("redrive", "--all", "--dry-run")
+    assert "a worker tries it within a minute" in say("redrive", "--key", "alice", "--yes")
+    (found,) = dynamodb.keys(CONSUMER)
+    assert found.tries.is_due(NOW_MS)

@@ -1,0 +1,124 @@
+"""What a record's view shows, and what it keeps to itself."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import sys
+from typing import Any
+
+import pytest
+
+from shardlane import Record
+from shardlane_cli.main import main
+from shardlane_cli.on_failure import messages_in, records_of
+from shardlane_cli.peek import described, kind_of, payload_text
+from shardlane_cli.terminal import counted, duration, moment, pasted, shown_key
+from tests.cli.test_on_failure import MESSAGE
+from tests.support.entries import entry, sequence
+from tests.support.packed import packed
+
+
+def record(data: bytes, key: Any = "alice@example.org") -> Record:
+    return Record(
+        stream="order-events",
+        shard_id="shardId-000000000000",
+        sequence_number="4711",
+        partition_key=key,
+        data=data,
+        arrival_ms=1_780_000_000_071,
+    )
+
+
+@pytest.mark.parametrize(
+    ("data", "kind"),
+    [
+        (b'{"n": 1}', "JSON object"),
+        (b"[1]", "JSON array"),
+        (b'"x"', "JSON string"),
+        (b"1.5", "JSON number"),
+        (b"true", "JSON boolean"),
+        (b"null", "JSON null"),
+        (b"hello", "text that is not JSON"),
+        (b"", "empty"),
+        (b"\xff\x00", "binary (not UTF-8 at byte 0)"),
+        (gzip.compress(b"{}", mtime=0), "gzip"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_the_kind_of_data(data: bytes, kind: str) -> None:
+    assert kind_of(data) == kind
+
+
+def test_an_aggregate_says_how_many_records_it_has() -> None:
+    assert kind_of(packed([("a", b"1"), ("b", b"2")])) == "a KPL aggregate of 2 records"
+
+
+def test_key_and_payload_are_shown_only_if_asked_for(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    payload = json.dumps({"Records": [entry(n, "alice", b'{"card": 4111}') for n in range(3)]})
+    for options, there in (((), False), (("--payload", "--keys"), True)):
+        monkeypatch.setattr(sys, "stdin", io.StringIO(json.dumps(MESSAGE | {"payload": payload})))
+        assert main(["peek", "--message", "-", *options]) == 0
+        said = capsys.readouterr()
+        assert "3 records given up at 2026-11-30T08:00:00.000Z after 4" in " ".join(
+            said.err.split()
+        )
+        assert all(sequence(n) in said.out for n in range(3))
+        assert ("alice" in said.out, '|   "card": 4111' in said.out) == (there, there)
+
+
+def test_a_record_without_a_key_has_none() -> None:
+    found = described(record(b"{}", None), keys=True, payload=False)
+    assert found["key"] == "none"
+
+
+def test_a_payload_cannot_give_orders_to_the_terminal() -> None:
+    assert payload_text(b"\x1b[2Jhello\nworld") == "\\x1b[2Jhello\nworld"
+    assert payload_text(b"\xff") == "/w=="
+
+
+def test_a_damaged_entry_is_shown_as_far_as_it_can_be_read() -> None:
+    damaged: Any = entry(1, "alice")
+    damaged["kinesis"]["data"] = "@@@@"
+    (message,) = messages_in(json.dumps(MESSAGE | {"payload": {"Records": [damaged]}}))
+    nobody: Any = None
+    (found,) = records_of(message, nobody)
+    shown = described(found, keys=False, payload=True)
+    assert "is not base64" in shown["data_error"]
+    assert shown["sequence_number"] == sequence(1)
+
+
+@pytest.mark.parametrize(
+    ("ms", "text"),
+    [
+        (-5, "0 ms"),
+        (850, "850 ms"),
+        (61_000, "1 min 1 s"),
+        (3_600_000, "1 h"),
+        (3_601_000, "1 h"),
+        (90_061_000, "1 d 1 h"),
+    ],
+    ids=str,
+)
+def test_durations(ms: float, text: str) -> None:
+    assert duration(ms) == text
+
+
+def test_wording() -> None:
+    assert moment(0) == "1970-01-01 00:00:00 UTC"
+    assert (counted(1, "key"), counted(2_000, "key")) == ("1 key", "2,000 keys")
+    assert shown_key("bob", in_clear=False) == "sha256:81b637d8fcd2…"
+    keyless = record(b"{}", None).order_key
+    assert shown_key(keyless, in_clear=True) == "none"
+    assert shown_key(keyless, in_clear=False).startswith("sha256:")
+
+
+def test_a_long_command_is_broken_where_a_shell_goes_on() -> None:
+    command = f"shardlane peek --stream {'orders' * 5} --keys --sequence {'4' * 56}"
+    lines = pasted(command, "  ").split(" \\\n")
+    assert lines[1].startswith("    --sequence 4")
+    assert max(map(len, lines)) <= 78
+    assert " ".join(line.strip() for line in lines) == command

@@ -1,0 +1,33 @@
+"""What a newcomer types first: ``make demo``, as README.md has it."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardlane_lab.experiment.record import read_run
+from tests.e2e.docs.blocks import DEMO, ROOT, SHORT_S, blocks_of, script, works
+
+POLLERS = [f"boto3-get-records-{number}" for number in (1, 2, 3)]
+READERS = {
+    "round-1": ["lambda-standard", "lambda-efo", "boto3-efo", "boto3-get-records"],
+    "round-2": ["lambda-standard", "lambda-efo", "boto3-efo", *POLLERS],
+}
+
+
+@pytest.mark.slow("it plays both rounds in real time, each client in a process of its own")
+def test_the_demo_reaches_every_consumer_once() -> None:
+    (block,) = (each for each in blocks_of(ROOT / "README.md", ROOT) if each.text == DEMO)
+    printed = works(script(block), block.name)
+    for name, readers in READERS.items():
+        run = read_run(ROOT / "out/docs/demo" / name)
+        assert run.record.complete
+        assert run.record.sent == SHORT_S * run.record.rate_per_s
+        assert [consumer.label for consumer in run.record.consumers] == readers
+        for label in readers:
+            assert label in printed
+            seen = [sample for sample in run.samples if sample.label == label]
+            assert sorted(sample.seq for sample in seen) == list(range(run.record.sent)), label
+            assert all(sample.arrival_to_receive_ms > 0 for sample in seen), label
+        assert {row.name for row in run.statistics} >= {"GetRecords.Success", "IteratorAge"}
+    page = (ROOT / "out/docs/demo/report.html").read_text(encoding="utf-8")
+    assert "http://" not in page.replace("http://www.w3.org", "")

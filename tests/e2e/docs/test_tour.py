@@ -1,0 +1,107 @@
+"""docs/development/architecture.md lists the functions that a record runs through: they are those, in that
+order, and in few files."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+import shardlane
+from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
+from shardlane.consumer import by_key, workers
+from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.consumer.sim.stage import Stage, play
+from tests.support.entries import Context, event_of, reported
+
+PACKAGE = Path(shardlane.__file__).parent
+TOUR = Path(__file__).parents[3] / "docs/development/architecture.md"
+
+
+@contextmanager
+def noted(entered: dict[str, None]) -> Iterator[None]:
+    """Notes our functions, each as "file name", in the order of their first calls."""
+
+    def note(frame: FrameType, event: str, _: object) -> None:
+        path = Path(frame.f_code.co_filename)
+        if event == "call" and path.is_relative_to(PACKAGE):
+            entered.setdefault(f"{path.relative_to(PACKAGE)} {frame.f_code.co_qualname}")
+
+    threading.setprofile(note)
+    sys.setprofile(note)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+
+
+def in_lambda(processor: KeyedBatchProcessor, poison: str) -> dict[str, None]:
+    def handler(record: Record) -> None:
+        if record.partition_key == poison:
+            raise RuntimeError("boom")
+
+    context: Any = Context()
+    entered: dict[str, None] = {}
+    with noted(entered):
+        response = process_partial_response(
+            event=event_of("abab"), record_handler=handler, processor=processor, context=context
+        )
+    assert reported(response) is None
+    return entered
+
+
+def one_that_goes_well() -> dict[str, None]:
+    return in_lambda(KeyedBatchProcessor(), "")
+
+
+def one_that_is_parked() -> dict[str, None]:
+    lot = ParkingLot(consumer="billing", store=MemoryParkingStore())
+    policy = FailurePolicy.park(lot, attempts=2, backoff=Backoff(0, 1, 0))
+    return in_lambda(KeyedBatchProcessor(workers=4, on_failure=policy), "b")
+
+
+def one_in_a_worker() -> dict[str, None]:
+    async def scene(stage: Stage) -> dict[str, None]:
+        stage.start(plan=workers(2, by_key))
+        await asyncio.sleep(5)  # of virtual time: its lease is taken
+        entered: dict[str, None] = {}
+        with noted(entered):
+            number = stage.put("1", "alice")
+            await asyncio.sleep(3)
+        (row,) = stage.rows.values()
+        assert row.checkpoint is not None
+        assert row.checkpoint.value == number
+        return entered
+
+    return play(scene)
+
+
+@pytest.mark.parametrize(
+    ("heading", "follow", "most_files"),
+    [
+        ("## A record in Lambda", one_that_goes_well, 8),
+        ("### If its handler fails", one_that_is_parked, 12),
+        ("## A record in a worker", one_in_a_worker, 13),
+    ],
+)
+def test_a_record_runs_through_the_functions_that_the_tour_names(
+    heading: str, follow: Callable[[], dict[str, None]], most_files: int
+) -> None:
+    follow()  # what is imported when it is first needed is imported now
+    entered = list(follow())
+    part = TOUR.read_text("utf-8").partition(f"\n{heading}\n")[2].partition("\n#")[0]
+    told = [" ".join(each) for each in re.findall(r"^\d+\. `(\S+)` `(\S+)`", part, re.MULTILINE)]
+    assert len(told) > 5
+    assert [each for each in entered if each in told] == told
+    files = {each.partition(" ")[0] for each in entered}
+    assert len(files) <= most_files, files

@@ -1,0 +1,122 @@
+"""``shardlane-lab`` end to end: short runs in processes of their own, stopped in every way."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import boto3
+import pytest
+
+from shardlane_lab.experiment.record import read_lines, read_run, sample_from
+from tests.lab.cli.conftest import HERE, Reached, check_secrets
+from tests.lab.cli.lab_command import descendants, lab, running, started
+
+
+def until(holds: Callable[[], bool], what: str, within_s: float = 60) -> None:
+    """Polls a state of another process; fails with ``what`` if it does not come."""
+    give_up_s = time.monotonic() + within_s
+    while not holds():
+        assert time.monotonic() < give_up_s, f"not within {within_s} s: {what}"
+        time.sleep(0.05)
+
+
+@pytest.fixture
+def long_run(
+    reached: Reached, assembly: Path, tmp_path: Path
+) -> Iterator[tuple[subprocess.Popen[str], set[int]]]:
+    """A run under way, with every process below it, once all consumers have received."""
+    process = started(
+        "run", "round-1", "--seconds", "300", "--assembly", assembly, "--out", tmp_path
+    )
+    try:
+        until(lambda: len(labels_in(tmp_path / "samples.jsonl")) == 4, "samples of all four")
+        yield process, descendants(process.pid)
+    finally:
+        process.kill()
+        process.communicate()
+
+
+def labels_in(samples: Path) -> set[str]:
+    return {sample.label for sample in read_lines(samples, sample_from)}
+
+
+def test_ctrl_c_keeps_what_came_and_leaves_no_process(
+    long_run: tuple[subprocess.Popen[str], set[int]], tmp_path: Path, reached: Reached
+) -> None:
+    process, below = long_run
+    assert len(below) >= 5  # two sandboxes, two consumers, the producer
+    process.send_signal(signal.SIGINT)
+    printed, error = process.communicate(timeout=20)
+    assert process.returncode == 130, error
+    hosts, processes = reached()
+    assert hosts == {HERE}
+    assert processes >= 3  # the producer and both boto3 consumers at least
+    check_secrets(printed + error)
+    assert "stopped" in error
+    assert running(below) == set()
+    run = read_run(tmp_path)
+    assert not run.record.complete
+    assert run.record.sent > 0
+    assert run.statistics
+    assert lab("report", tmp_path).returncode == 0
+
+
+def test_a_killed_run_leaves_samples_and_no_process(
+    long_run: tuple[subprocess.Popen[str], set[int]], tmp_path: Path
+) -> None:
+    process, below = long_run
+    process.kill()
+    process.communicate(timeout=20)
+    until(lambda: running(below) == set(), "the end of every process below it", 10)
+    run = read_run(tmp_path)
+    assert not run.record.complete
+    assert {sample.label for sample in run.samples} == {each.label for each in run.record.consumers}
+    assert lab("report", tmp_path).returncode == 0
+
+
+def test_a_consumer_that_dies_ends_the_run(
+    long_run: tuple[subprocess.Popen[str], set[int]], tmp_path: Path
+) -> None:
+    process, below = long_run
+    (reader,) = (pid for pid in below if b"boto3-get-records" in command_of(pid))
+    os.kill(reader, signal.SIGKILL)
+    _, error = process.communicate(timeout=20)
+    assert process.returncode == 2
+    assert "boto3-get-records ended while the run went on (exit status -9)" in error
+    assert running(below) == set()
+
+
+def command_of(pid: int) -> bytes:
+    return Path(f"/proc/{pid}/cmdline").read_bytes()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_the_local_kinesis_serves_until_it_is_told_to_stop(number: signal.Signals) -> None:
+    process = started("kinesis", "--port", "0")
+    assert process.stdout is not None
+    try:
+        line = process.stdout.readline()
+        endpoint = re.search(r"http://127\.0\.0\.1:\d+", line)
+        assert endpoint, line
+        client = boto3.client(
+            "kinesis",
+            endpoint_url=endpoint[0],
+            region_name="us-east-1",
+            aws_access_key_id="x",
+            aws_secret_access_key="x",
+        )
+        client.create_stream(StreamName="s", ShardCount=2)
+        assert client.list_streams()["StreamNames"] == ["s"]
+        client.close()
+        process.send_signal(number)
+        _, error = process.communicate(timeout=10)
+        assert (process.returncode, error) == (0, "")
+    finally:
+        process.kill()
+        process.communicate()

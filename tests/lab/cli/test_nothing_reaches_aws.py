@@ -1,0 +1,60 @@
+"""The commands that run functions and clients stay on this machine, whatever the user's
+environment says. Every Python process of theirs that inherits it reports whom it speaks to; the
+sandboxes, which inherit nothing, are looked at in ``test_local_stack``, and a whole run in
+``test_lab_command_run``."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from shardlane_lab.aws.services import local_client
+from tests.lab.cli.conftest import HERE, Reached, check_secrets
+from tests.lab.cli.lab_command import ROOT, lab, started
+
+EVENT = ROOT / "tests" / "events" / "efo.json"
+
+
+def test_the_reporter_sees_whom_a_client_speaks_to(reached: Reached) -> None:
+    """Otherwise the tests below would show nothing."""
+
+    code = "import socket; socket.socket().connect_ex(('127.0.0.1', 9)); "
+    code += "socket.getaddrinfo('localhost', 9)"
+    subprocess.run([sys.executable, "-c", code], check=True, env=os.environ)
+    assert reached() == ({HERE, "localhost"}, 1)
+
+
+def test_invoke_stays_here(reached: Reached, assembly: Path) -> None:
+    done = lab("invoke", "order-latency-efo", EVENT, "--assembly", assembly)
+    assert done.returncode == 0, done.stderr
+    hosts, _ = reached()
+    assert hosts <= {HERE}
+    check_secrets(done.stdout + done.stderr)
+
+
+def test_up_stays_here(reached: Reached, assembly: Path) -> None:
+    process = started("up", "--assembly", assembly, "--json", "--verbose")
+    assert process.stdout is not None
+    try:
+        variables = json.loads(process.stdout.readline())
+        endpoint = variables["AWS_ENDPOINT_URL_KINESIS"]
+        kinesis = local_client("kinesis", endpoint, variables["AWS_REGION"])
+        (stream,) = kinesis.list_streams()["StreamNames"]
+        kinesis.put_record(StreamName=stream, Data=b'{"seq": 1}', PartitionKey="k")
+        kinesis.close()
+        assert process.stderr is not None
+        logged = ""
+        while "REPORT RequestId" not in logged:
+            line = process.stderr.readline()
+            assert line, "it ended before the function had the record"
+            logged += line
+    finally:
+        process.terminate()
+        rest, error = process.communicate(timeout=30)
+    assert process.returncode == 0, error
+    hosts, _ = reached()
+    assert hosts == {HERE}
+    check_secrets(json.dumps(variables) + rest + logged + error)

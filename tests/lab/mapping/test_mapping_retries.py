@@ -1,0 +1,143 @@
+"""Retries, ages and on-failure messages. Source: "Error handling" and "Retain discarded batch
+records for a Kinesis Data Streams event source in Lambda", Lambda Developer Guide."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardlane_lab.aws.mapping_config import Undocumented
+from shardlane_lab.pytest_plugin import MappingTrials
+from tests.lab.mapping.answers import Event, first_time, poison, succeed
+
+DAY_S = 86_400
+
+
+def conditions(messages: list[Event]) -> list[str]:
+    return [each["requestContext"]["condition"] for each in messages]
+
+
+@pytest.mark.parametrize("retries", [0, 1, 5])
+def test_a_batch_is_tried_once_and_then_as_often_as_retries_allow(
+    kinesis_mapping: MappingTrials, source: str, retries: int
+) -> None:
+    trial = kinesis_mapping(poison("bad"), source=source, maximum_retry_attempts=retries)
+    trial.put("bad")
+    trial.settle(300)
+    assert len(trial.invocations) == 1 + retries
+    assert conditions(trial.on_failure) == ["RetryAttemptsExhausted"]
+
+
+def test_the_shard_goes_on_after_what_was_given_up(
+    kinesis_mapping: MappingTrials, source: str
+) -> None:
+    trial = kinesis_mapping(poison("bad"), source=source, maximum_retry_attempts=1)
+    trial.put("bad")
+    trial.run(1.5)
+    trial.put("good")
+    trial.settle()
+    assert trial.given() == ["bad", "bad", "good"]
+
+
+def test_nothing_newer_of_the_shard_starts_while_a_batch_is_retried(
+    kinesis_mapping: MappingTrials, source: str
+) -> None:
+    trial = kinesis_mapping(poison("bad"), source=source)
+    trial.put("bad")
+    trial.run(1)
+    trial.put("good")
+    trial.run(600)
+    assert set(trial.given()) == {"bad"}
+
+
+def test_without_limits_a_batch_is_retried_until_the_stream_forgets_it(
+    kinesis_mapping: MappingTrials,
+) -> None:
+    trial = kinesis_mapping(poison("bad"), undocumented=Undocumented(retry_longest_s=600))
+    trial.put("bad")
+    trial.run(DAY_S - 1200)
+    assert trial.on_failure == []
+    trial.put("good")
+    trial.settle(2 * 1200)
+    assert conditions(trial.on_failure) == ["RecordAgeExceeded"]
+    assert trial.given()[-1] == "good"
+
+
+def test_a_throttled_invocation_consumes_no_retry(
+    kinesis_mapping: MappingTrials, source: str
+) -> None:
+    """Two shards share one concurrent invocation: the loser waits and is not given up."""
+    trial = kinesis_mapping(
+        succeed,
+        source=source,
+        shards=2,
+        concurrency=1,
+        duration_s=30,
+        timeout_s=60,
+        maximum_retry_attempts=0,
+    )
+    trial.put("left", hash_key="0")
+    trial.put("right", hash_key=str(2**128 - 1))
+    trial.settle()
+    assert sorted(trial.given()) == ["left", "right"]
+    assert trial.on_failure == []
+    assert sum(trial.metric("Throttles")) >= 2
+
+
+def test_throttling_ends_at_the_maximum_age(kinesis_mapping: MappingTrials) -> None:
+    trial = kinesis_mapping(succeed, concurrency=0, maximum_record_age_s=60)
+    trial.put("a")
+    trial.settle(200)
+    assert trial.given() == []
+    assert conditions(trial.on_failure) == ["RecordAgeExceeded"]
+
+
+def test_the_pause_between_retries_doubles_up_to_its_bound(
+    kinesis_mapping: MappingTrials,
+) -> None:
+    trial = kinesis_mapping(
+        poison("bad"),
+        source="efo",
+        maximum_retry_attempts=5,
+        undocumented=Undocumented(retry_first_s=2, retry_longest_s=10),
+    )
+    trial.put("bad")
+    trial.settle()
+    assert [each.at_s for each in trial.invocations] == [0, 2, 6, 14, 24, 34]
+
+
+def test_a_message_that_cannot_be_delivered_is_counted_and_the_shard_goes_on(
+    kinesis_mapping: MappingTrials, caplog: pytest.LogCaptureFixture
+) -> None:
+    trial = kinesis_mapping(poison("bad"), maximum_retry_attempts=0, destination_fails=True)
+    trial.put("bad")
+    trial.run(2)
+    trial.put("good")
+    trial.settle()
+    assert trial.metric("DestinationDeliveryFailures") == [1]
+    assert trial.given() == ["bad", "good"]
+    assert "the destination does not answer" in caplog.text
+
+
+def test_a_record_too_large_for_any_event_is_given_up_alone(
+    kinesis_mapping: MappingTrials,
+) -> None:
+    trial = kinesis_mapping(succeed)
+    size = {"StreamARN": trial.stream_arn, "MaxRecordSizeInKiB": 10_240}
+    trial.do(trial.client.call("UpdateMaxRecordSize", size))
+    trial.run(5)
+    trial.put("before")
+    trial.run(6)  # the shard's write limit recovers
+    trial.put(b"x" * 5_000_000)
+    trial.run(6)
+    trial.put("after")
+    trial.settle()
+    assert trial.given() == ["before", "after"]
+    assert [each["KinesisBatchInfo"]["batchSize"] for each in trial.on_failure] == [1]
+
+
+def test_an_error_is_retried_and_then_forgotten(kinesis_mapping: MappingTrials) -> None:
+    trial = kinesis_mapping(first_time(RuntimeError("for now")), maximum_retry_attempts=3)
+    trial.put("a")
+    trial.settle()
+    assert trial.given() == ["a", "a"]
+    assert trial.on_failure == []

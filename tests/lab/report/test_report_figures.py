@@ -1,0 +1,270 @@
+"""The figures of a report as values, from samples whose figures can be worked out in the head."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from shardlane_lab.experiment.record import ConsumerRecord, Gauge, Run, Sample
+from shardlane_lab.metric import Datum, dimensions, per_minute
+from shardlane_lab.report.figures import ConsumerFigures, RunFigures, basis_of, figures
+from shardlane_lab.report.words import delivery, duration_text, finding, ms_text, notes, short_names
+from tests.lab.report.samples_by_hand import (
+    FAN_OUT,
+    POLLER,
+    STANDARD,
+    START_MS,
+    record,
+    run,
+    sample,
+)
+
+STREAM = dimensions(StreamName="order-events")
+THROTTLES = "ReadProvisionedThroughputExceeded"
+
+
+def one(
+    samples: list[Sample], consumer: ConsumerRecord = POLLER, **changes: Any
+) -> ConsumerFigures:
+    """The consumer's figures beside the first published round."""
+    return figures(run(samples, consumer, **({"published_round": "1"} | changes))).consumers[0]
+
+
+def many(
+    count: int = 200, consumer: ConsumerRecord = POLLER, latency_ms: float = 100
+) -> list[Sample]:
+    return [sample(seq, latency_ms, label=consumer.label) for seq in range(count)]
+
+
+def with_metrics(*data: tuple[str, float, float, dict[str, str]], **changes: Any) -> RunFigures:
+    """``data``: name, second, value, dimensions."""
+    rows = [
+        Datum("AWS", name, dimensions(**where) if where else STREAM, value, START_MS + at_s * 1000)
+        for name, at_s, value, where in data
+    ]
+    consumers = record(STANDARD, FAN_OUT, POLLER, **({"published_round": "1"} | changes))
+    return figures(Run(consumers, [], per_minute(rows, START_MS)))
+
+
+def test_percentiles_are_of_every_record_once_beside_the_published_ones() -> None:
+    samples = [sample(seq, latency_ms=10.0 * (seq + 1)) for seq in range(10)]
+    found = one([*samples, sample(9, latency_ms=9999)])
+    values = {name: each.value for name, each in found.latency.items()}
+    assert values == {"p50": 50, "p90": 90, "p99": 100, "max": 100, "min": 10}
+    assert (found.received.value, found.duplicates.value) == (10, 1)
+    assert (found.latency["p50"].published, found.latency["p50"].ratio) == (161.4, 50 / 161.4)
+    assert found.latency["min"].published is None
+
+
+@pytest.mark.parametrize(
+    ("again", "duplicates", "second_copies"),
+    [
+        ({"recv_ms": START_MS + 9000}, 1, 0),
+        ({"sequence_number": "2000"}, 0, 1),
+        ({"shard_id": "another"}, 0, 1),
+        ({"sequence_number": None}, 0, 1),
+    ],
+)
+def test_a_repetition_is_told_from_a_second_copy(
+    again: dict[str, Any], duplicates: int, second_copies: int
+) -> None:
+    found = one([sample(0), sample(1), sample(1, **again)], sent=4)
+    assert (found.duplicates.value, found.sent_twice) == (duplicates, second_copies)
+    assert found.missing.value == 2
+
+
+def test_counts_have_a_ratio_only_to_a_whole_run_of_the_same_length() -> None:
+    assert one([sample(0)]).received.ratio == 1 / 3000
+    assert one([sample(0)], seconds=30.0).received.ratio is None
+    assert one([sample(0)], complete=False).received.ratio is None
+    assert one([sample(0)], seconds=30.0).latency["p50"].ratio is not None
+    assert one([sample(0), sample(1)], sent=1).missing.value == 0
+
+
+def test_the_first_record_stands_apart_from_the_way_of_the_others() -> None:
+    slow = sample(0, sent_ms=sample(0).sent_ms - 8000)
+    found = figures(run([slow, sample(1), sample(2, latency_ms=200)], published_round="1"))
+    assert found.first_send_to_arrival.value == 8050
+    assert found.first_send_to_arrival.ratio is None  # connection set-up is this machine's own
+    assert (found.send_to_arrival["max"].value, found.send_to_arrival["p50"].published) == (
+        50,
+        71.1,
+    )
+    (consumer,) = found.consumers
+    assert consumer.first_send_to_receive_ms == 8150
+    assert (consumer.send_to_receive["max"].value, consumer.send_to_receive["p50"].published) == (
+        250,
+        224.2,
+    )
+
+
+def test_batches_are_shares_of_the_records() -> None:
+    samples = [sample(seq, batch=5, label="lambda-standard") for seq in range(5)]
+    found = one([*samples, sample(5, batch=1, label="lambda-standard")], STANDARD)
+    assert {size: each.value for size, each in found.batches.items()} == {1: 1 / 6, 5: 5 / 6}
+    assert found.batches[5].published == 2050 / 3000
+    assert (found.largest_batch.value, found.largest_batch.published) == (5, 17)
+
+
+def test_a_silent_consumer_has_figures_of_nothing() -> None:
+    found = one([])
+    assert (found.received.value, found.missing.value) == (0, 10)
+    assert {each.value for each in found.latency.values()} == {None}
+
+
+@pytest.mark.parametrize(
+    ("target", "delays", "drawn", "expected"),
+    [
+        ("aws", "none", True, "measured"),
+        ("local", "measured", True, "calibrated"),
+        ("simulated", "measured", False, "predicted"),
+        ("local", "none", True, "local"),
+        ("simulated", None, False, "local"),
+    ],
+)
+def test_every_figure_says_where_it_comes_from(
+    target: Any, delays: str | None, drawn: bool, expected: str
+) -> None:
+    assert basis_of(record(target=target, environment={"delays": delays}), drawn=drawn) == expected
+
+
+def test_drawn_delays_are_calibrated_and_the_rest_is_predicted() -> None:
+    bases = {
+        each.kind: {
+            name
+            for name, figure in one(many(9, each), each).latency.items()
+            if figure.basis == "calibrated"
+        }
+        for each in (FAN_OUT, STANDARD, POLLER)
+    }
+    assert bases == {
+        "lambda-efo": {"p50", "p90", "p99", "max", "min"},
+        "lambda-standard": {"p99", "max"},
+        "boto3-get-records": set(),
+    }
+
+
+# --- metrics ----------------------------------------------------------------------------------
+
+
+def test_whole_minutes_stand_beside_the_published_range() -> None:
+    found = with_metrics(
+        *((THROTTLES, 60 * minute, count, {}) for minute, count in enumerate([10, 20, 99])),
+        ("GetRecords.Success", 1, 50, {"StreamName": "another"}),
+        ("IteratorAge", 1, 900, {"FunctionName": "standard"}),
+        ("IteratorAge", 2, 1000, {"FunctionName": "standard"}),
+        seconds=150.0,
+    )
+    throttled, successful, age, other_age = found.minutes
+    assert (throttled.values, found.whole_minutes) == ((10, 20, 99), 2)
+    assert (throttled.mean.value, throttled.published) == (15, (12, 24))
+    assert throttled.mean.ratio == 15 / 18
+    assert successful.values == (0, 0, 0)
+    assert age.values == (950, None, None)
+    assert other_age.mean.value is None
+
+
+def test_the_counts_of_a_run_under_a_minute_are_scaled_up() -> None:
+    found = with_metrics(("GetRecords.Success", 1, 150, {}), seconds=30.0)
+    assert found.minutes[1].mean.value == 300
+    assert figures(run([])).minutes == ()
+
+
+def test_subscriptions_by_minute() -> None:
+    where = {"StreamName": "order-events", "ConsumerName": "registered-efo"}
+    found = with_metrics(
+        ("SubscribeToShard.Success", 0, 1, where),
+        ("SubscribeToShard.Success", 300, 1, where),
+        ("SubscribeToShard.RateExceeded", 300, 2, where),
+        ("SubscribeToShardEvent.MillisBehindLatest", 61, 340, where),
+    )
+    (only,) = found.subscriptions
+    assert (only.label, dict(only.successes)) == ("lambda-efo", {0: 1, 5: 1})
+    assert (only.refused.value, only.refused.published, only.behind_ms.value) == (2, 0, 340)
+
+
+def test_looks_at_a_long_running_consumer() -> None:
+    looks = [
+        Gauge(label=label, at_ms=at_ms, channel_depth=depth, lag_ms=lag_ms, unsettled=depth + 1)
+        for label, at_ms, depth, lag_ms in (
+            ("library", 2000, 64, 900.0),
+            ("library", 1000, 0, 100.0),
+            ("library", 3000, 2, 200.0),
+            ("a stranger", 1000, 99, 9.0),
+        )
+    ]
+    library = ConsumerRecord(label="library", kind="shardlane-polling")
+    found = figures(replace(run([], library), gauges=looks))
+    assert [each.at_ms for each in found.looks["library"]] == [1000, 2000, 3000]
+    (only,) = found.gauges
+    assert (only.channel_depth_max, only.unsettled_max) == (64, 65)
+    assert (only.lag_ms.p50, only.lag_ms.maximum) == (200, 900)
+
+
+# --- words ------------------------------------------------------------------------------------
+
+
+def test_the_finding_sets_the_fastest_reader_beside_the_slowest() -> None:
+    samples = [*many(10, FAN_OUT, 68.3), *many(10, STANDARD, 525), *many(10, POLLER, 161)]
+    assert finding([figures(run(samples, STANDARD, FAN_OUT, POLLER))]) == (
+        "Lambda on enhanced fan-out received half of the records within 68 ms and 99 % within "
+        "68 ms; a standard Lambda mapping took 0.53 s and 0.53 s."
+    )
+    assert finding([figures(run(many(10)))]) == (
+        "One poller received half of the records within 0.10 s and 99 % within 0.10 s."
+    )
+    assert finding([figures(run([]))]) == "No consumer received a record."
+
+
+def test_whether_everything_came_once_is_said() -> None:
+    assert delivery([figures(run(many(10)))]) == "Every consumer received every record once."
+    assert delivery([figures(run([*many(9), sample(3, 700)]))]) == (
+        "Not every record came once; missing: 1 record (boto3-get-records); delivered again: "
+        "1 delivery (boto3-get-records)."
+    )
+
+
+@pytest.mark.parametrize(
+    ("samples", "changes", "says"),
+    [
+        (many(), {"complete": False}, "stopped early"),
+        ([], {}, "No samples of boto3-get-records"),
+        (many(), {}, "No metrics"),
+        ([*many(), sample(3, label="someone")], {}, "1 sample of 'someone' left out"),
+        (many(99), {}, "Fewer than 100 records, so p99 is the maximum"),
+        (many(), {"resends": 2}, "resent 2 records after a failure; 0 second copies"),
+        (many(), {"producer_failures": 3}, "3 records could not be sent"),
+        (many(), {"published_round": "1", "seconds": 60.0}, "More throttles than published"),
+        ([*many(), sample(300, -7.5)], {}, "the smallest −7.5 ms"),
+        (many(), {"target": "aws"}, "crosses two clocks"),
+        (many(), {"environment": {"outside_measured_range": ["a hot key"]}}, "range, so an extra"),
+    ],
+)
+def test_what_to_know_beside_the_figures(
+    samples: list[Sample], changes: dict[str, Any], says: str
+) -> None:
+    throttled = Datum("AWS", THROTTLES, STREAM, 90.0, START_MS)
+    metrics = per_minute([throttled], START_MS) if says != "No metrics" else []
+    found = notes(figures(Run(record(**changes), samples, metrics)))
+    assert says in "\n".join(found)
+    assert notes(figures(Run(record(), many(), per_minute([throttled], START_MS)))) == ()
+
+
+def test_numbers_as_people_write_them() -> None:
+    assert [ms_text(value) for value in (1364.72, -0.04, -7.5, None)] == [
+        "1,364.7",
+        "0.0",
+        "−7.5",
+        "–",
+    ]
+    assert [duration_text(value) for value in (3.44, 68.3, 99.6, 998, 7427, 12041)] == [
+        "3.4 ms",
+        "68 ms",
+        "0.10 s",
+        "1.0 s",
+        "7.4 s",
+        "12 s",
+    ]
+    assert short_names([record(), record()]) == ["by-hand #1", "by-hand #2"]

@@ -1,0 +1,285 @@
+"""The app's dashboard: read from the template, fed by a run or a local stack, drawn as a page."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardlane_lab.aws.cloudwatch import CloudWatchFeed
+from shardlane_lab.aws.services import LocalAws
+from shardlane_lab.cli.experiments import play
+from shardlane_lab.cli.main import main
+from shardlane_lab.dashboard import (
+    Alarm,
+    Dashboard,
+    Metric,
+    Recorded,
+    drawn_lines,
+    local_metrics,
+    parse_alarm,
+    parse_widgets,
+    read_dashboard,
+    run_metrics,
+    write_dashboard,
+)
+from shardlane_lab.errors import LabError
+from shardlane_lab.experiment import file as experiment_file
+from shardlane_lab.experiment.record import Journal, write_run
+from shardlane_lab.experiment.virtual import SimulatedRun
+from shardlane_lab.metric import Datum, dimensions, per_minute
+from tests.lab.report.seeded_run import seeded_run
+from tests.lab.report.test_reports import Outline
+
+START_MS = 1_780_000_000_000.0
+AGE = ["Own", "Age", "label", "x"]
+MOST = {"stat": "Maximum", "period": 60, "label": "age", "id": "m1"}
+
+
+def metric(stat: str = "Sum", period_s: int = 60, name: str = "Age") -> Metric:
+    where = dimensions(label="x")
+    return Metric(namespace="Own", name=name, dimensions=where, stat=stat, period_s=period_s)
+
+
+def recorded(*by_minute: Sequence[float]) -> Recorded:
+    data = [
+        Datum("Own", "Age", dimensions(label="x"), value, START_MS + minute * 60_000)
+        for minute, values in enumerate(by_minute)
+        for value in values
+    ]
+    return Recorded(rows=per_minute(data, START_MS), start_ms=START_MS, minutes=len(by_minute))
+
+
+def dashboard(*widgets: dict[str, Any], alarms: tuple[Alarm, ...] = ()) -> Dashboard:
+    return Dashboard(
+        name="by-hand", widgets=parse_widgets(json.dumps({"widgets": widgets})), alarms=alarms
+    )
+
+
+def graph(*metrics: Sequence[Any], **place: Any) -> dict[str, Any]:
+    return {"type": "metric", **place, "properties": {"title": "A graph", "metrics": metrics}}
+
+
+def alarm(threshold: float = 100, **rule: Any) -> Alarm:
+    properties: dict[str, Any] = {
+        "MetricName": "Age",
+        "Namespace": "Own",
+        "Dimensions": [{"Name": "label", "Value": "x"}],
+        "Statistic": "Maximum",
+        "Period": 60,
+        "Threshold": threshold,
+        "ComparisonOperator": "GreaterThanThreshold",
+        "EvaluationPeriods": 3,
+        "DatapointsToAlarm": 2,
+    }
+    return parse_alarm("late", properties | rule)
+
+
+AT_LEAST, LESS = "GreaterThanOrEqualToThreshold", "LessThanThreshold"
+LETTERS = {"OK": "o", "ALARM": "A", "INSUFFICIENT_DATA": "?"}
+
+
+@pytest.mark.parametrize(
+    ("values", "rule", "expected"),
+    [
+        ("0110", {}, "oAAo"),
+        ("0101101", {"breaching": 3, "of_last": 5}, "ooooAAA"),
+        ("0110000", {"breaching": 3, "of_last": 5}, "ooooooo"),
+        ("1111000", {"breaching": 3, "of_last": 5}, "ooAAAAo"),
+        ("12", {"comparison": "GreaterThanThreshold"}, "oA"),
+        ("10", {"comparison": LESS}, "oA"),
+        ("1-0-", {"missing": "notBreaching"}, "Aooo"),
+        ("1--1", {"missing": "breaching"}, "AAAA"),
+        ("-1---0-", {"missing": "ignore"}, "?AAAAoo"),
+        ("-1-0-", {"missing": "missing"}, "?A?o?"),
+        ("1-1-1", {"missing": "missing", "breaching": 2, "of_last": 3}, "ooAoA"),
+        ("22---", {"comparison": LESS, "missing": "breaching", "breaching": 3, "of_last": 3},
+         "ooooA"),
+    ],
+)  # fmt: skip
+def test_the_state_of_an_alarm_after_each_period(
+    values: str, rule: dict[str, Any], expected: str
+) -> None:
+    """``values``: a digit for each period, ``-`` without data."""
+    chosen: dict[str, Any] = {"comparison": AT_LEAST, "breaching": 1, "of_last": 1} | rule
+    metrics = recorded(*([] if each == "-" else [float(each)] for each in values))
+    states = replace(alarm(threshold=1), **chosen).history(metrics)
+    assert "".join(LETTERS[state] for state in states) == expected
+
+
+@pytest.mark.parametrize(
+    ("stat", "period_s", "expected"),
+    [
+        ("Sum", 60, {0: 60, 2: 5}),
+        ("SampleCount", 60, {0: 3, 2: 1}),
+        ("Average", 60, {0: 20, 2: 5}),
+        ("Minimum", 60, {0: 10, 2: 5}),
+        ("Maximum", 300, {0: 30}),
+        ("p50", 60, {0: 20, 2: 5}),
+        ("p99.9", 300, {0: 30}),
+    ],
+)
+def test_the_statistic_of_each_period(stat: str, period_s: int, expected: dict[int, float]) -> None:
+    assert recorded([30, 10, 20], [], [5]).points(metric(stat, period_s)) == expected
+
+
+def test_arithmetic_on_hidden_metrics_is_drawn() -> None:
+    half = {"expression": "m1 / 1000 * 500 - 1", "label": "half"}
+    widget = dashboard(graph([*AGE, MOST | {"visible": False}], [half])).widgets[0]
+    ((line, values),) = drawn_lines(widget, recorded([8], [], [4]))
+    assert (line.label, values) == ("half", {0: 3, 2: 1})
+
+
+@pytest.mark.parametrize("options", [{"stat": "tm99"}, {"expression": "FILL(m1, 0)"}])
+def test_what_has_no_drawing_is_said(options: dict[str, Any], tmp_path: Path) -> None:
+    entry = [options] if "expression" in options else [*AGE, options]
+    shown = dashboard(graph([*AGE, MOST], entry), {"type": "log", "properties": {}})
+    with pytest.raises(LabError, match="has no drawing here"):
+        drawn_lines(shown.widgets[0], recorded([1]))
+    write_dashboard(shown, recorded([1]), tmp_path / "page.html", source="a test")
+    page = (tmp_path / "page.html").read_text(encoding="utf-8")
+    assert page.count("has no drawing here") == 1
+    assert "not drawn: a widget of type log" in page
+
+
+@pytest.mark.parametrize(("threshold", "drawn"), [(100, True), (60_000, False)])
+def test_an_alarm_on_a_line_is_named_and_drawn_where_it_does_not_flatten_the_data(
+    threshold: float, drawn: bool, tmp_path: Path
+) -> None:
+    shown = dashboard(graph([*AGE, MOST]), alarms=(alarm(threshold),))
+    metrics = recorded([150], [150])
+    write_dashboard(shown, metrics, tmp_path / "page.html", source="a test")
+    page = (tmp_path / "page.html").read_text(encoding="utf-8")
+    assert f"late: Maximum &gt; {threshold:,g} in 2 of 3 periods" in page
+    assert ("<b>in alarm</b>" in page) is drawn
+    assert ("stroke: var(--alarm)" in page) is drawn
+
+
+def test_the_page_is_well_formed_and_text_is_markdown_without_raw_html(tmp_path: Path) -> None:
+    text = {"type": "text", "properties": {"markdown": "## Late?\n<script>alert(1)</script>"}}
+    nothing = ["Own", "Nothing", {"yAxis": "right"}]
+    shown = dashboard(text, graph([*AGE, MOST], nothing, y=1), graph(nothing, y=7))
+    write_dashboard(shown, recorded([1], [2]), tmp_path / "page.html", source="a test")
+    page = (tmp_path / "page.html").read_text(encoding="utf-8")
+    outline = Outline(page)
+    assert (outline.misplaced, outline.open) == ([], [])
+    assert not [name for name, _ in outline.elements if name == "script"]
+    assert "<h2>Late?</h2>" in page
+    assert page.count('<div class="empty">no data</div>') == 1
+
+
+# --- the dashboard that the app deploys -------------------------------------------------------
+
+
+def test_every_line_is_drawn_when_there_is_data(assembly: Path) -> None:
+    shown = read_dashboard(assembly)
+    data = [
+        Datum(each.namespace, each.name, each.dimensions, value, START_MS)
+        for each in shown.metrics
+        for value in (1.0, 2.0)
+    ]
+    metrics = Recorded(rows=per_minute(data, START_MS), start_ms=START_MS, minutes=1)
+    lines = [each for widget in shown.widgets for each in drawn_lines(widget, metrics)]
+    assert len(lines) > 30
+    assert [line.label for line, values in lines if not values] == []
+    assert {each.metric for each in shown.alarms} & set(shown.metrics)
+
+
+def test_a_run_in_virtual_time_fills_its_widgets(assembly: Path, tmp_path: Path) -> None:
+    chosen = experiment_file.load(experiment_file.find("round-1"))
+    assert play(Journal(tmp_path), chosen.shortened(70.0), SimulatedRun)
+    shown = read_dashboard(assembly)
+    metrics = run_metrics(assembly, tmp_path, shown.metrics)
+    filled = {
+        widget.title
+        for widget in shown.widgets
+        for _, values in drawn_lines(widget, metrics)
+        if values
+    }
+    wanted = ("Arriving", "Read a minute", "Arrival to", "Iterator age", "Fan-out", "GB-seconds")
+    assert [each for each in wanted if not any(title.startswith(each) for title in filled)] == []
+
+
+@pytest.mark.slow("starts the local AWS services in a process of their own")
+def test_the_metrics_of_a_running_stack_come_with_their_percentiles() -> None:
+    now_ms = time.time_ns() / 1e6
+    embedded = {
+        "_aws": {
+            "Timestamp": int(now_ms),
+            "CloudWatchMetrics": [
+                {"Namespace": "Own", "Dimensions": [["label"]], "Metrics": [{"Name": "Age"}]}
+            ],
+        },
+        "label": "x",
+        "Age": [10, 20, 30, 1000],
+    }
+
+    async def published() -> Recorded:
+        aws = LocalAws()
+        await aws.start()
+        try:
+            feed = CloudWatchFeed(aws.client, {"f": ("/aws/lambda/f", "s")})
+            feed.log("f", json.dumps(embedded))
+            for value in (1.0, 2.0):
+                feed.observe(Datum("Own", "Count", dimensions(label="x"), value, now_ms))
+            await feed.publish()
+            wanted = [metric(), metric(name="Count"), metric(name="Nothing")]
+            return await asyncio.to_thread(local_metrics, wanted, aws.client, now_ms=now_ms)
+        finally:
+            await aws.stop()
+
+    metrics = asyncio.run(published())
+    assert metrics.minutes == 2  # from the minute before the first data
+    assert metrics.points(metric("p99")) == {1: 1000}
+    assert metrics.points(metric(name="Count")) == {1: 3}
+    assert metrics.points(metric(name="Nothing")) == {}
+
+
+# --- the command ------------------------------------------------------------------------------
+
+
+def test_the_dashboard_of_a_run_is_written_and_opened(
+    assembly: Path,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    opened: list[str] = []
+    monkeypatch.setattr("webbrowser.open", lambda url: not opened.append(url))  # type: ignore[func-returns-value]
+    write_run(tmp_path, seeded_run(seconds=10))
+    assert main(["dashboard", str(tmp_path), "--assembly", str(assembly), "--open"]) == 0
+    page = tmp_path / "dashboard.html"
+    assert capsys.readouterr().out == f"dashboard: {page}\n"
+    assert opened == [page.as_uri()]
+    assert "drawn with the run" in page.read_text(encoding="utf-8")
+    arguments = ["--assembly", str(assembly), "--name", "other"]
+    assert main(["dashboard", str(tmp_path), *arguments]) == 2
+    assert "no dashboard 'other': the app deploys shardlane-dev" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (["nowhere"], "nowhere holds no run: run.json is missing"),
+        (["--up"], "where is the local stack?"),
+        (["--up"], "https://monitoring.us-east-1.amazonaws.com is not on this machine"),
+    ],
+)
+def test_what_cannot_be_drawn_is_said(
+    arguments: list[str],
+    says: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_CLOUDWATCH"):
+        monkeypatch.delenv(name, raising=False)
+    if says.startswith("https:"):
+        monkeypatch.setenv("AWS_ENDPOINT_URL", says.split()[0])
+    assert main(["dashboard", *arguments]) == 2
+    assert says in capsys.readouterr().err

@@ -1,0 +1,38 @@
+"""``python -m tests.shardlane.consumer.sim.soak``: many histories, on all cores, until one breaks the contract."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+
+from tests.shardlane.histories.soak import first_breaking
+from tests.shardlane.consumer.sim.history import drawn
+from tests.shardlane.consumer.sim.report import breach_of
+from tests.shardlane.consumer.sim.world import play
+
+
+def breaks(seed: int) -> bool:
+    logging.disable(logging.CRITICAL)
+    return play(drawn(seed)).breach is not None
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.shardlane.consumer.sim.soak", description=__doc__)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=20_000, help="how many")
+    parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
+    given = parser.parse_args()
+    logging.disable(logging.CRITICAL)
+    seeds = range(given.first, given.first + given.seeds)
+    seed = first_breaking(breaks, seeds, given.processes)
+    if seed is not None:
+        print(breach_of(drawn(seed)))
+        return 1
+    print(f"{given.seeds} histories from seed {given.first} on kept the contract")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

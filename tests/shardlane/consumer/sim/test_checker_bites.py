@@ -1,0 +1,50 @@
+"""The checker finds bugs: each one here, put into the consumer, breaks a random history."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.shrink import shrunk
+from tests.shardlane.consumer.sim.bugs import BUGS, Bug
+from tests.shardlane.consumer.sim.history import drawn
+from tests.shardlane.consumer.sim.world import play
+
+MOST_SEEDS = 150
+FOUND_BY = {
+    "a_child_needs_one_parent": 6,
+    "a_create_overwrites": 5,
+    "a_full_channel_drops": 4,
+    "a_seek_keeps_the_old_generation": 3,
+    "a_subscription_resumes_at_latest": 40,
+    "an_expired_iterator_reopens_at_latest": 14,
+    "an_unknown_parking_did_not_happen": 116,
+    "checkpoints_forget_the_place_in_an_aggregate": 1,
+    "checkpoints_without_fencing": 89,
+    "children_at_latest": 2,
+    "latest_settled_instead_of_the_prefix": 2,
+    "no_bound_on_the_unsettled": 4,
+    "no_deadline": 22,
+}
+"""Seeds that found a bug before: the search begins there."""
+
+
+def first_breaking(bug: Bug) -> int | None:
+    begin = FOUND_BY.get(bug.__name__, 0)
+    seeds = (*range(begin, MOST_SEEDS), *range(begin))
+    return next((seed for seed in seeds if play(drawn(seed)).breach is not None), None)
+
+
+@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
+def test_the_checker_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
+    bug(monkeypatch)
+    assert first_breaking(bug) is not None
+
+
+def test_a_breaking_history_is_made_shorter(monkeypatch: pytest.MonkeyPatch) -> None:
+    BUGS[0](monkeypatch)
+    seed = first_breaking(BUGS[0])
+    assert seed is not None
+    history = drawn(seed)
+    shortest = shrunk(history, lambda each: play(each).breach is not None)
+    assert play(shortest).breach is not None
+    assert len(shortest.events) < len(history.events)

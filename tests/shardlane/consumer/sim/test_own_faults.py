@@ -1,0 +1,113 @@
+"""Whatever exception our own code meets on a record's way, its checkpoint never passes it: the
+process may end, and the next one goes on where the watermark stands."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from typing import Any
+
+import pytest
+
+from shardlane.consumer import by_key, worker_pools, workers
+from shardlane.consumer.channel import Channel, HeldRecord
+from shardlane.consumer.failures import Failures
+from shardlane.consumer.leases import HORIZON
+from shardlane.consumer.polling import PollingReader
+from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.policy import FailurePolicy
+from shardlane.record import Record
+from tests.shardlane.consumer.sim.aggregates import aggregated
+from tests.shardlane.consumer.sim.stage import Stage, play
+
+SHARD = "shardId-000000000000"
+RECORDS = 120
+
+STEPS: tuple[tuple[Any, str], ...] = (
+    (PollingReader, "_take"),
+    (ShardConsumer, "offer"),
+    (Channel, "offer"),
+    (Channel, "_fill"),
+    (Channel, "_admit"),
+    (Channel, "_apart"),
+    (HeldRecord, "__init__"),
+    (Channel, "_list"),
+    (Channel, "take"),
+    (Channel, "_next_in_lane"),
+    (Channel, "_catch_up"),
+    (Channel, "_next"),
+    (worker_pools, "failure"),
+    (Failures, "finish"),
+    (Channel, "set_aside"),
+    (Channel, "_settle"),
+    (Channel, "_advance"),
+    (Channel, "_tell"),
+    (Channel, "moved_past"),
+    (ShardConsumer, "_renewal"),
+    (ShardConsumer, "_write"),
+)
+"""Every step of ours between an answer of GetRecords and the checkpoint."""
+
+
+class Fault(Exception):
+    """Nobody planned it."""
+
+
+def put(stage: Stage, number: int) -> str:
+    """Some come as aggregates."""
+    key, data = f"key-{number % 5}", str(number).encode()
+    if number % 10 == 3:
+        data = aggregated([(key, data)])
+    return str(stage.call("PutRecord", PartitionKey=key, Data=data)["SequenceNumber"])
+
+
+STRIKES = {1, 5, 23, 60}
+"""Which calls of the step fail."""
+
+
+@pytest.mark.parametrize("after", [False, True], ids=["before it", "after it"])
+@pytest.mark.parametrize(("owner", "step"), STEPS, ids=[step for _, step in STEPS])
+def test_an_exception_at_any_step_loses_no_record(
+    owner: Any, step: str, after: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, calls = getattr(owner, step), 0
+    handled: set[int] = set()
+    failed: set[int] = set()
+
+    def faulty(*given: Any, **named: Any) -> Any:
+        nonlocal calls
+        calls += 1
+        if calls in STRIKES and not after:
+            raise Fault
+        result = original(*given, **named)
+        if calls in STRIKES:
+            if asyncio.iscoroutine(result):
+                result.close()
+            raise Fault
+        return result
+
+    async def handle(record: Record) -> None:
+        number = int(record.data)
+        if number % 10 == 7 and number not in failed:
+            failed.add(number)
+            raise RuntimeError("trouble")
+        handled.add(number)
+
+    async def scene(stage: Stage) -> None:
+        places = [int(put(stage, number)) for number in range(RECORDS)]
+        monkeypatch.setattr(owner, step, faulty)
+        for _ in range(20):  # whoever died is started again
+            running = stage.start(handle, workers(2, by_key), on_failure=FailurePolicy.stop())
+            for _ in range(200):
+                await asyncio.sleep(0.1)
+                checkpoint = stage.rows[SHARD].checkpoint if SHARD in stage.rows else HORIZON
+                if checkpoint.is_number:
+                    passed = bisect_right(places, int(checkpoint.value))
+                    assert set(range(passed)) <= handled
+            await stage.kill(running)
+            if len(handled) == RECORDS:
+                return
+
+    play(scene)
+    assert calls >= min(STRIKES)
+    assert handled == set(range(RECORDS))

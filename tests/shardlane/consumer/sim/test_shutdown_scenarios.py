@@ -1,0 +1,177 @@
+"""A stop ends in time in every state, finishes what has started, and leaves the leases free."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+
+from shardlane.consumer.channel import Bounds
+from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable
+from shardlane.consumer.fan_out import Source
+from shardlane.consumer.kinesis import EventSource
+from shardlane.consumer.stats import RunResult, Undrained
+from shardlane.consumer.worker_pools import by_key, workers
+from shardlane.policy import FailurePolicy
+from shardlane.record import Record
+from tests.shardlane.consumer.sim.stage import Stage, play
+
+SHARD = "shardId-000000000000"
+
+
+async def timed_stop(stage: Stage, subscription: Any) -> tuple[float, RunResult]:
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    ending = await stage.stop(subscription)
+    return loop.time() - began_s, ending
+
+
+class Silent:
+    """A subscription on which nothing ever comes."""
+
+    def __init__(self, inner: EventSource) -> None:
+        self._inner = inner
+
+    async def next_event(self) -> None:
+        await asyncio.Event().wait()
+
+    async def close(self) -> None:
+        await self._inner.close()
+
+
+@pytest.mark.parametrize("source", [Source.polling(5.0), Source.fan_out("app")])
+async def test_idle(stage: Stage, source: Source) -> None:
+    subscription = stage.start(source=source)
+    await asyncio.sleep(8.5)
+    took_s, ending = await timed_stop(stage, subscription)
+    clean, owner = ending.is_clean, stage.rows[SHARD].owner
+    assert took_s < 0.5
+    assert clean
+    assert owner is None
+
+
+async def test_in_a_silent_subscription(stage: Stage) -> None:
+    stage.port.events = Silent
+    subscription = stage.start(source=Source.fan_out("app"))
+    await asyncio.sleep(10)
+    assert (await timed_stop(stage, subscription))[0] < 0.5
+
+
+async def test_in_a_handler_of_ten_seconds(stage: Stage) -> None:
+    async def long(record: Record) -> None:
+        await asyncio.sleep(10)
+
+    sequence = [stage.put(str(number)) for number in range(3)]
+    subscription = stage.start(long)
+    await stage.until(1)
+    took_s, ending = await timed_stop(stage, subscription)
+    assert stage.rows[SHARD].checkpoint.value == sequence[0]
+    seen = "".join(stage.data)
+    assert 9 < took_s < 11
+    assert ending.is_clean
+    assert ending.counters.handled == 1
+    assert seen == "0"
+
+
+async def test_in_a_handler_that_does_not_end(stage: Stage) -> None:
+    """After 30 seconds the lease is given up at the mark, and the exit says so."""
+
+    async def endless(record: Record) -> None:
+        await asyncio.sleep(1_000)
+
+    stage.put("1")
+    subscription = stage.start(endless)
+    await stage.until(1)
+    took_s, ending = await timed_stop(stage, subscription)
+    owner = stage.rows[SHARD].owner
+    assert took_s == pytest.approx(30, abs=0.5)
+    assert ending.undrained == (Undrained(SHARD, 1),)
+    assert owner is None
+
+
+async def test_with_a_full_channel(stage: Stage) -> None:
+    async def slow(record: Record) -> None:
+        await asyncio.sleep(2)
+
+    for number in range(500):
+        stage.put(str(number), f"key-{number}")
+    bounds = Bounds(channel_records=4, read_ahead_records=1)
+    subscription = stage.start(slow, workers(2, by_key), bounds=bounds)
+    await stage.until(6)
+    took_s, _ = await timed_stop(stage, subscription)
+    seen = len(stage.seen)
+    stage.start(None, workers(2, by_key))
+    await stage.until(seen + 500 - seen)
+    duplicates = len(stage.data) - len(set(stage.data))
+    assert took_s < 5
+    assert duplicates == 0
+
+
+async def test_while_a_key_backs_off(stage: Stage) -> None:
+    async def failing(record: Record) -> None:
+        raise RuntimeError("always")
+
+    stage.put("1")
+    subscription = stage.start(failing, on_failure=FailurePolicy.stop())
+    await asyncio.sleep(60)
+    took_s, _ = await timed_stop(stage, subscription)
+    checkpoint = stage.rows[SHARD].checkpoint.value
+    assert took_s < 1
+    assert checkpoint == "TRIM_HORIZON"
+
+
+@pytest.mark.parametrize("operation", ["DescribeStreamSummary", "GetShardIterator", "ListShards"])
+async def test_while_the_service_does_not_answer(stage: Stage, operation: str) -> None:
+    def fail(called: str, request: Mapping[str, Any]) -> None:
+        if called == operation:
+            raise KinesisUnreachable("no answer")
+
+    stage.port.meddle = fail
+    subscription = stage.start()
+    await asyncio.sleep(20)
+    assert (await timed_stop(stage, subscription))[0] < 0.5
+
+
+async def test_while_others_hold_every_lease(stage: Stage) -> None:
+    stage.start()
+    await asyncio.sleep(5)
+    waiting = stage.start()
+    await asyncio.sleep(5)
+    assert waiting.stats().shards == ()
+    assert (await timed_stop(stage, waiting))[0] < 2
+
+
+async def test_before_it_has_begun_and_twice(stage: Stage) -> None:
+    subscription = stage.start()
+    await asyncio.sleep(0)
+    subscription.stop()
+    subscription.stop()
+    assert (await stage.stop(subscription)).is_clean
+
+
+def test_what_no_waiting_cures_ends_the_run_and_releases_what_is_held() -> None:
+    async def scene(stage: Stage) -> str | None:
+        def deny(operation: str, request: Mapping[str, Any]) -> None:
+            if operation == "GetRecords":
+                raise KinesisRefused("AccessDeniedException", "not you", operation)
+
+        subscription = stage.start()
+        await asyncio.sleep(5)
+        stage.port.meddle = deny
+        with pytest.raises(KinesisRefused, match="not you"):
+            await stage.ended(subscription)
+        return stage.rows["shardId-000000000001"].owner
+
+    assert play(scene, shards=2) is None
+
+
+async def test_an_ending_says_what_was_done(stage: Stage) -> None:
+    for number in range(5):
+        stage.put(str(number))
+    subscription = stage.start()
+    await stage.until(5)
+    counters = (await stage.stop(subscription)).counters
+    assert (counters.handled, counters.records_read, counters.leases_taken) == (5, 5, 1)
+    assert counters.checkpoints >= 1

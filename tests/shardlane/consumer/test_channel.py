@@ -1,0 +1,472 @@
+"""The channel: lanes by key, a watermark for each shard, fair shares, bounds that never drop."""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import threading
+import time
+import zlib
+from collections import defaultdict
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from shardlane.aggregate import MAGIC
+from shardlane.consumer.channel import Bounds, Channel, HeldRecord, Reading
+from shardlane.errors import SettingsError
+from tests.shardlane.consumer.builders import Timed, number, raw, reading
+
+
+def pages(channel: Timed, shards: list[Reading], records: int) -> None:
+    for shard in shards:
+        channel.offer(shard, [raw(n, f"{shard.shard_id}/{n}") for n in range(records)])
+
+
+# --- lanes --------------------------------------------------------------------------------------
+
+
+def test_two_lanes_share_three_customers_as_published() -> None:
+    """Alice and Carol in one, Bob in the other."""
+    channel, shard = Timed(lanes=2), reading()
+    channel.offer(shard, [raw(1, "alice"), raw(2, "carol"), raw(3, "bob")])
+    assert [number(each) for each in channel.all_started()] == [1, 3]
+
+
+@given(st.lists(st.text(min_size=1), min_size=1, max_size=8, unique=True), st.integers(2, 64))
+def test_a_key_always_has_the_same_lane(keys: list[str], count: int) -> None:
+    channel = Timed(lanes=count)
+    channel.offer(reading(), [raw(n, key) for n, key in enumerate(keys)])
+    lanes = {zlib.crc32(key.encode("utf-8", "surrogatepass")) % count for key in keys}
+    assert len(channel.all_started()) == len(lanes)
+
+
+def test_a_plain_loop_keeps_arrival_order() -> None:
+    channel = Timed()
+    channel.offer(reading(), [raw(n, f"k{n % 3}") for n in range(6)])
+    first = channel.started()
+    assert channel.take_at() is None
+    channel.settle(first)
+    assert channel.worked_off() == [1, 2, 3, 4, 5]
+
+
+def test_a_pool_runs_up_to_its_width_whatever_the_key() -> None:
+    channel = Timed(lambda record: None, width=3)
+    channel.offer(reading(), [raw(n, "same") for n in range(5)])
+    assert [number(each) for each in channel.all_started()] == [0, 1, 2]
+
+
+def test_a_failing_key_is_set_aside_and_its_lane_goes_on() -> None:
+    channel, shard = Timed(), reading()
+    channel.offer(shard, [raw(1, "a"), raw(2, "a"), raw(3, "b"), raw(4, "a")])
+    channel.set_aside(channel.started(), due_s=5.0)
+    assert channel.worked_off(0.0) == [3]
+    assert channel.take_at(4.999) is None
+    assert channel.worked_off(5.0) == [1, 2, 4]
+    assert not shard.arrived
+
+
+def test_what_is_set_aside_frees_its_place_in_the_channel() -> None:
+    channel = Timed(channel_records=2)
+    channel.offer(reading(), [raw(n, "a") for n in range(10)] + [raw(10, "b")])
+    channel.set_aside(channel.started(), due_s=9.0)
+    assert channel.worked_off() == [10]
+
+
+def test_a_retry_goes_before_what_arrived_later() -> None:
+    channel = Timed()
+    channel.offer(reading(), [raw(1, "a"), raw(2, "b"), raw(3, "b")])
+    channel.set_aside(channel.started(), due_s=1.0)
+    channel.settle(channel.started())
+    assert number(channel.started(1.0)) == 1
+
+
+def test_records_without_a_key_have_nothing_in_common() -> None:
+    channel, shard = Timed(lanes=4, width=1), reading()
+    records = [{**raw(n), "PartitionKey": None} for n in range(20)]
+    for record in records:
+        del record["PartitionKey"]
+    channel.offer(shard, records)
+    running = channel.all_started()
+    assert len(running) > 1
+    assert {each.partition_key for each in running} == {None}
+    failed = running.pop()
+    channel.set_aside(failed, due_s=60.0)
+    channel.settle(*running)
+    assert len(channel.worked_off()) == 20 - 1 - len(running)
+
+
+@given(
+    keys=st.lists(st.sampled_from("abcdef"), min_size=1, max_size=60),
+    lanes=st.integers(1, 5),
+    script=st.lists(st.integers(0, 9), min_size=50, max_size=200),
+)
+def test_any_history_keeps_the_order_of_each_key_and_the_mark_below_what_is_open(
+    keys: list[str], lanes: int, script: list[int]
+) -> None:
+    """Steps drawn at random: take, settle one that runs, or fail it; at the end all is settled."""
+    channel, shard = Timed(lanes=lanes, channel_records=8), reading()
+    channel.offer(shard, [raw(n, key) for n, key in enumerate(keys)])
+    running: list[HeldRecord] = []
+    handled: set[int] = set()
+
+    def settle(delivery: HeldRecord) -> None:
+        handled.add(number(delivery))
+        channel.settle(delivery)
+        first_open = next(n for n in range(len(keys) + 1) if n not in handled)
+        assert shard.mark == ((str(first_open - 1), 0) if first_open else None)
+
+    now_s = 0.0
+    for draw in [*script, *[0, 5] * (4 * len(keys))]:
+        now_s += 1.0
+        if draw < 4:
+            delivery = channel.take_at(now_s)
+            if delivery is not None:
+                earlier = [n for n in range(number(delivery)) if keys[n] == keys[number(delivery)]]
+                assert set(earlier) <= handled
+                assert all(each.key != delivery.key for each in running)
+                running.append(delivery)
+        elif running and draw < 8:
+            settle(running.pop(draw % len(running)))
+        elif running:
+            channel.set_aside(running.pop(draw % len(running)), now_s + draw)
+        assert channel.waiting <= 8
+    now_s += 100.0
+    for _ in range(2 * len(keys)):
+        for delivery in running:
+            settle(delivery)
+        running = channel.all_started(now_s)
+    assert handled == set(range(len(keys)))
+    assert not shard.arrived
+
+
+# --- places, shares and bounds ------------------------------------------------------------------
+
+
+def test_it_holds_64_that_have_not_started_and_keeps_the_rest_back() -> None:
+    channel, shard = Timed(), reading()
+    pages(channel, [shard], 1_000)
+    assert channel.waiting == 64
+    assert len(shard.backlog) == 936
+    assert not channel.has_room(shard)
+
+
+def test_everything_arrives_however_small_the_channel() -> None:
+    channel, shard = Timed(channel_records=1), reading()
+    pages(channel, [shard], 500)
+    assert channel.worked_off() == list(range(500))
+    assert not shard.arrived
+
+
+@pytest.mark.parametrize(("count", "share"), [(1, 64), (2, 32), (3, 21), (64, 1)])
+def test_each_shard_that_has_data_gets_a_fair_share(count: int, share: int) -> None:
+    channel = Timed()
+    shards = [reading(f"shard-{n}") for n in range(count)]
+    pages(channel, shards, 200)
+    assert channel.waiting == share * count
+    assert {shard.waiting for shard in shards} == {share}
+
+
+def test_more_shards_than_places_take_turns() -> None:
+    channel = Timed(width=100, channel_records=4)
+    shards = [reading(f"shard-{n}") for n in range(10)]
+    pages(channel, shards, 3)
+    turns = [each.reading.shard_id for each in channel.all_started()]
+    assert len(turns) == 30
+    for length in range(1, 31):
+        served = [turns[:length].count(shard.shard_id) for shard in shards]
+        assert max(served) - min(served) <= 2
+
+
+def test_a_shard_that_filled_the_channel_alone_makes_room() -> None:
+    """A blocked handler of shard A must not keep shard B out."""
+    channel = Timed(lanes=2)
+    first, second = reading("A"), reading("B")
+    channel.offer(first, [raw(n, "alice") for n in range(64)])
+    assert number(channel.started()) == 0
+    channel.offer(first, [raw(64, "alice")])
+    assert channel.waiting == 64
+    channel.offer(second, [raw(n, "bob") for n in range(100)])
+    assert channel.waiting == 64
+    assert (first.waiting, second.waiting) == (32, 32)
+    assert channel.worked_off() == list(range(100))
+    assert not second.arrived
+
+
+def test_what_had_to_make_room_keeps_its_order() -> None:
+    channel = Timed(channel_records=4)
+    first, second = reading("A"), reading("B")
+    channel.offer(first, [raw(n, "a") for n in range(6)])
+    channel.offer(second, [raw(n, "b") for n in range(4)])
+    seen = []
+    while (delivery := channel.take_at()) is not None:
+        seen.append((delivery.reading.shard_id, number(delivery)))
+        channel.settle(delivery)
+    assert [n for shard, n in seen if shard == "A"] == [0, 1, 2, 3, 4, 5]
+    assert [n for shard, n in seen if shard == "B"] == [0, 1, 2, 3]
+
+
+def test_a_shard_at_its_bound_of_unsettled_records_admits_no_more() -> None:
+    channel, shard = Timed(unsettled_records=5), reading()
+    channel.offer(shard, [raw(n, "stuck" if n == 0 else f"k{n}") for n in range(20)])
+    channel.set_aside(channel.started(), due_s=1e9)
+    assert channel.worked_off() == [1, 2, 3, 4]
+    assert channel.is_full(shard)
+    assert not channel.has_room(shard)
+    assert len(shard.backlog) == 15
+    told = []
+    shard.notify = lambda: told.append(True)
+    assert channel.worked_off(1e9) == [0, *range(5, 20)]
+    assert told
+
+
+def test_a_shard_at_its_bound_of_unsettled_bytes_is_read_no_further() -> None:
+    channel, shard = Timed(unsettled_bytes=100), reading()
+    channel.offer(shard, [raw(n, f"k{n}", b"x" * 40) for n in range(3)])
+    assert not channel.has_room(shard)
+    channel.set_aside(first := channel.started(), due_s=1e9)
+    channel.settle(channel.started())
+    assert not channel.has_room(shard)  # the second is behind the mark's back, and still in memory
+    told = []
+    shard.notify = lambda: told.append(True)
+    channel.resume(first)
+    channel.settle(channel.started())
+    assert told
+    assert channel.has_room(shard)
+
+
+def test_a_reader_is_told_once_its_backlog_is_small() -> None:
+    channel = Timed(channel_records=4, read_ahead_records=3, width=100)
+    shard = reading()
+    pages(channel, [shard], 10)
+    told = []
+    shard.notify = lambda: told.append(len(shard.backlog))
+    assert not channel.has_room(shard)
+    channel.all_started()
+    assert told == [2]
+    assert channel.has_room(shard)
+
+
+def test_reads_under_way_count_by_what_they_may_bring() -> None:
+    channel = Timed(read_ahead_bytes=100)
+    first, second = reading("A"), reading("B")
+    told = []
+    second.notify = lambda: told.append(True)
+    assert channel.has_room(first, 80)
+    assert not channel.has_room(second, 80)
+    channel.offer(first, [raw(0, data=b"x" * 10)])
+    assert told
+    assert channel.has_room(second, 80)
+    channel.offer(second, [])
+    assert channel.has_room(first, 1_000)  # one is always let through
+
+
+@pytest.mark.parametrize("name", ["channel_records", "unsettled_bytes"])
+def test_a_bound_below_one_is_refused_by_name(name: str) -> None:
+    with pytest.raises(SettingsError, match=name):
+        Bounds(**{name: 0})
+
+
+# --- the end of a reading -----------------------------------------------------------------------
+
+
+def test_nothing_starts_at_or_past_the_deadline() -> None:
+    channel, shard = Timed(), reading()
+    told = []
+    shard.notify = lambda: told.append(True)
+    shard.deadline_s = 9.0
+    pages(channel, [shard], 3)
+    channel.settle(channel.started(8.999))
+    assert channel.take_at(9.0) is None
+    assert shard.lost
+    assert told
+    assert channel.waiting == 0
+
+
+def test_what_a_closed_reading_still_runs_moves_no_checkpoint() -> None:
+    channel, shard = Timed(), reading()
+    pages(channel, [shard], 3)
+    running = channel.started()
+    channel.close(shard)
+    channel.settle(running)
+    assert shard.mark is None
+    assert (shard.running, channel.waiting) == (0, 0)
+    channel.offer(shard, [raw(9)])
+    assert channel.take_at() is None
+
+
+def test_a_drain_finishes_what_started_and_what_came_before_it() -> None:
+    channel, shard = Timed(lanes=2), reading()
+    channel.offer(shard, [raw(0, "alice"), raw(1, "carol"), raw(2, "bob"), raw(3, "alice")])
+    first, third = channel.started(), channel.started()
+    assert [number(first), number(third)] == [0, 2]
+    channel.halt(shard)
+    channel.settle(third)
+    assert not channel.is_idle(shard)
+    channel.settle(first)
+    assert channel.worked_off() == [1]
+    assert channel.is_idle(shard)
+    assert shard.mark == ("2", 0)
+
+
+def test_a_drain_does_not_wait_for_a_key_that_is_backing_off() -> None:
+    channel, shard = Timed(), reading()
+    channel.offer(shard, [raw(0, "bad"), raw(1, "bad"), raw(2, "good"), raw(3, "good")])
+    channel.set_aside(channel.started(), due_s=60.0)
+    good = channel.started()
+    assert number(good) == 2
+    channel.halt(shard)
+    channel.settle(good)
+    assert channel.is_idle(shard)
+    assert channel.take_at(60.0) is None
+
+
+def test_a_failure_during_a_drain_ends_it() -> None:
+    channel, shard = Timed(lanes=2), reading()
+    channel.offer(shard, [raw(0, "alice"), raw(1, "carol"), raw(2, "bob")])
+    first, third = channel.started(), channel.started()
+    channel.halt(shard)
+    channel.set_aside(first, due_s=1.0)
+    channel.settle(third)
+    assert channel.is_idle(shard)
+    assert shard.mark is None
+
+
+def test_an_ended_shard_says_when_it_is_drained() -> None:
+    channel, shard = Timed(), reading()
+    told = []
+    shard.notify = lambda: told.append(True)
+    pages(channel, [shard], 1)
+    channel.end(shard)
+    assert not told
+    assert not channel.has_ended(shard)
+    assert channel.worked_off() == [0]
+    assert told
+    assert channel.has_ended(shard)
+
+
+# --- aggregates ---------------------------------------------------------------------------------
+
+
+def aggregate(*records: tuple[str, bytes]) -> bytes:
+    """A KPL aggregate of (key, data) pairs, each key with an entry of its own."""
+
+    def field(tag: int, value: bytes) -> bytes:
+        return bytes([tag << 3 | 2, len(value)]) + value
+
+    keys = b"".join(field(1, key.encode()) for key, _ in records)
+    packed = b"".join(
+        field(3, bytes([1 << 3, index]) + field(3, data)) for index, (_, data) in enumerate(records)
+    )
+    message = keys + packed
+    return MAGIC + message + hashlib.md5(message, usedforsecurity=False).digest()
+
+
+THREE = aggregate(("a", b"0"), ("b", b"1"), ("c", b"2"))
+
+
+def test_inner_records_carry_their_own_key_and_place() -> None:
+    channel, shard = Timed(width=9), reading()
+    channel.offer(shard, [raw(7, "outer", THREE), raw(8, "d", b"3")])
+    started = channel.all_started()
+    seen = started
+    assert [
+        (each.sequence_number, each.sub_sequence_number, each.partition_key) for each in seen
+    ] == [("7", 0, "a"), ("7", 1, "b"), ("7", 2, "c"), ("8", 0, "d")]
+    channel.settle(*reversed(started[:2]))
+    assert shard.mark == ("7", 1)
+
+
+@pytest.mark.parametrize(
+    ("through", "rest"),
+    [((7, 1), [("7", 2), ("8", 0)]), ((7, 2), [("8", 0)]), ((8, 0), []), (None, None)],
+)
+def test_after_a_crash_within_an_aggregate_only_its_rest_is_delivered(
+    through: tuple[int, int] | None, rest: list[tuple[str, int]] | None
+) -> None:
+    channel = Timed(width=9)
+    shard = Reading(stream="orders", shard_id="shard", skip_through=through)
+    channel.offer(shard, [raw(7, "outer", THREE), raw(8, "d", b"3")])
+    places = [each.place for each in channel.all_started()]
+    assert places == ([("7", 0), ("7", 1), ("7", 2), ("8", 0)] if rest is None else rest)
+
+
+def test_what_a_split_has_given_to_another_shard_is_left_out() -> None:
+    """By the MD5 of its key, as the service places a record."""
+    channel = Timed(width=9)
+    middle = 2**127
+    keys = {int.from_bytes(hashlib.md5(key.encode()).digest()) < middle: key for key in "abcdef"}
+    shard = Reading(stream="orders", shard_id="shard", hash_range=(0, middle - 1))
+    channel.offer(shard, [raw(7, "outer", aggregate((keys[False], b"0"), (keys[True], b"1")))])
+    (mine,) = channel.all_started()
+    assert (mine.place, mine.partition_key) == (("7", 1), keys[True])
+    assert channel.outside_range == 1
+
+
+def test_a_large_aggregate_does_not_overfill_the_channel() -> None:
+    many = aggregate(*((f"k{n}", b"x") for n in range(20)))
+    channel = Timed(channel_records=4)
+    channel.offer(reading(), [raw(7, "outer", many)])
+    assert channel.waiting == 4
+    assert len(channel.worked_off()) == 20
+
+
+def test_a_plain_payload_that_starts_with_the_magic_is_one_record() -> None:
+    channel = Timed(width=9)
+    channel.offer(reading(), [raw(7, "outer", MAGIC + b"not an aggregate at all, really")])
+    (only,) = channel.all_started()
+    assert only.partition_key == "outer"
+
+
+# --- threads ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("lanes", "width"), [(4, 1), (1, 4)], ids=["by key", "a pool"])
+def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
+    lanes: int, width: int
+) -> None:
+    """They go on in their lanes without the lock, while records are taken back from the lanes, set
+    aside, and asked about."""
+    channel = Channel(Bounds(channel_records=16), time.monotonic, lanes=lanes, width=width)
+    shards = [reading(str(number)) for number in range(3)]
+    seen: dict[tuple[str, str | None], list[int]] = defaultdict(list)
+    failed: set[int] = set()
+
+    def work() -> None:
+        done, more = None, threading.Semaphore(0)
+        while not channel.stopped:
+            record, done = channel.take(done, more.release), None
+            if record is None:
+                more.acquire()
+            elif (place := number(record)) % 50 == 7 and place not in failed:
+                failed.add(place)
+                channel.set_aside(record)
+                channel.resume(record)
+            else:
+                seen[record.shard_id, record.partition_key].append(place)
+                done = record
+
+    was_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    threads = [threading.Thread(target=work) for _ in range(4)]
+    try:
+        for thread in threads:
+            thread.start()
+        for first in range(0, 6_000, 40):
+            shard = shards[first // 40 % 3]
+            channel.offer(shard, [raw(n, f"k{n % 9}") for n in range(first, first + 40)], 40)
+            for each in shards:
+                channel.moved_past(each, ("", 0))
+        while any(each.arrived or each.backlog for each in shards):
+            for each in shards:
+                channel.moved_past(each, ("", 0))
+    finally:
+        channel.stop()
+        sys.setswitchinterval(was_s)
+        for thread in threads:
+            thread.join()
+    assert width > 1 or all(numbers == sorted(numbers) for numbers in seen.values())
+    assert sorted(n for numbers in seen.values() for n in numbers) == list(range(6_000))
+    assert channel.handled == 6_000
+    assert (channel.waiting, [each.waiting for each in shards]) == (0, [0, 0, 0])

@@ -1,0 +1,273 @@
+"""Bugs that a keyed batch processor may have, put into ours: the oracle has to find each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from shardlane import policy, processor, workers
+from shardlane.batch import Batch, EventRecords, FailingKeys, Settlement
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.lot import OpenLot, Settled
+from shardlane.parking.redrive import Redrive
+from shardlane.parking.stores import MemoryParkingStore, ParkedKey
+from shardlane.policy import Action, Verdict
+from shardlane.processor import KeyedBatchProcessor
+from shardlane.schedule import Schedule
+from tests.shardlane.histories.sandbox import Killed
+
+Bug = Callable[[pytest.MonkeyPatch], None]
+
+
+def goes_on_with_the_key_after_a_failure(patch: pytest.MonkeyPatch) -> None:
+    """What other processors do: later records run before the failed one is delivered again."""
+
+    def fail(self: Schedule, position: int) -> None:
+        self.running -= 1
+        self._release(position)
+
+    patch.setattr(Schedule, "fail", fail)
+
+
+def a_key_may_run_twice_at_once(patch: pytest.MonkeyPatch) -> None:
+    """No claim on a key while one of its records is running."""
+    take = Schedule.take
+
+    def unclaimed(self: Schedule) -> int | None:
+        position = take(self)
+        if position is not None:
+            self._claimed.pop(self._keys[position], None)
+        return position
+
+    def settle(self: Schedule, position: int) -> None:
+        self._settled[position] = 1
+        self.running -= 1
+
+    patch.setattr(Schedule, "take", unclaimed)
+    patch.setattr(Schedule, "settle", settle)
+
+
+def a_retry_lets_its_key_go(patch: pytest.MonkeyPatch) -> None:
+    """A record that waits for its next attempt does not hold its key."""
+    retry_at = Schedule.retry_at
+
+    def letting_go(self: Schedule, position: int, due_s: float) -> None:
+        retry_at(self, position, due_s)
+        self._release(position)
+        self._claimed.setdefault(self._keys[position], None)
+
+    patch.setattr(Schedule, "retry_at", letting_go)
+
+
+def reports_the_highest_failure(patch: pytest.MonkeyPatch) -> None:
+    def highest(self: Batch, positions: Sequence[int]) -> str | None:
+        numbers = (self.records.sequence_numbers[position] for position in positions)
+        return max(numbers, key=int, default=None)
+
+    patch.setattr(Batch, "_lowest", highest)
+
+
+def reports_every_failure(patch: pytest.MonkeyPatch) -> None:
+    """As Powertools does; the service takes the lowest, but a filter that relies on one is off."""
+    response = KeyedBatchProcessor.response
+
+    def everything(self: KeyedBatchProcessor) -> Any:
+        one = response(self)
+        return {**one, "batchItemFailures": one["batchItemFailures"] * 2}
+
+    patch.setattr(KeyedBatchProcessor, "response", everything)
+
+
+def reports_failures_only(patch: pytest.MonkeyPatch) -> None:
+    """What was not started counts as handled."""
+    outcome = Batch.outcome
+
+    def forgetful(self: Batch) -> Any:
+        found = outcome(self)
+        return found if found.failed else found._replace(first_unsettled=None)
+
+    patch.setattr(Batch, "outcome", forgetful)
+
+
+def starts_although_the_quarantine_is_unknown(patch: pytest.MonkeyPatch) -> None:
+    def careless(batch: Batch, of: OpenLot) -> bool:
+        with suppress(StoreUnavailable):
+            batch.settlement.parked_keys = of.parked_keys()
+        return True
+
+    patch.setattr(processor, "_knows_parked_keys", careless)
+
+
+def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OpenLot, "parked_keys", lambda self: set())
+
+
+class _Deaf(set[str]):
+    """A set of keys that nobody can be added to."""
+
+    def add(self, key: str) -> None: ...
+
+
+def forgets_that_it_quarantined_a_key(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.parked_keys
+    patch.setattr(OpenLot, "parked_keys", lambda self: _Deaf(real(self)))
+
+
+def what_cannot_be_parked_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
+    def parked(error: Exception) -> Verdict:
+        return Verdict(Action.PARK, str(error))
+
+    patch.setattr("shardlane.batch._cannot_park", parked)
+
+
+def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.park_behind
+
+    def careless(self: OpenLot, records: Any, *more: Any) -> Settled:
+        settled = real(self, records[:1], *more)
+        return settled if settled.lifted else Settled(tuple(range(len(records))), False)
+
+    patch.setattr(OpenLot, "park_behind", careless)
+
+
+def an_overrun_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
+    """A handler that is still running at the margin is taken for done."""
+
+    def settled(self: Batch) -> None:
+        for position in self._running:
+            self.schedule.settle(position)
+
+    patch.setattr(Batch, "finish_overrun", settled)
+
+
+def the_end_of_the_process_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
+    real = workers.attempt
+
+    def swallowing(call: Any, record: Any) -> Exception | None:
+        try:
+            return real(call, record)
+        except Killed:
+            return None
+
+    patch.setattr(workers, "attempt", swallowing)
+
+
+def an_aggregate_is_its_first_record(patch: pytest.MonkeyPatch) -> None:
+    unpack = EventRecords._unpack_last
+
+    def first_only(self: EventRecords) -> None:
+        before = len(self.keys)
+        unpack(self)
+        for column in (self.keys, self.sequence_numbers, self._sources):
+            del column[before:]
+
+    patch.setattr(EventRecords, "_unpack_last", first_only)
+
+
+def an_aggregates_records_share_its_outer_key(patch: pytest.MonkeyPatch) -> None:
+    unpack = EventRecords._unpack_last
+
+    def outer_key(self: EventRecords) -> None:
+        before, key = len(self.keys) - 1, self.keys[-1]
+        unpack(self)
+        self.keys[before:] = [key] * (len(self.keys) - before)
+
+    patch.setattr(EventRecords, "_unpack_last", outer_key)
+
+
+def a_failure_that_stops_is_dropped(patch: pytest.MonkeyPatch) -> None:
+    judge = policy.Policies.judge
+
+    def dropping(self: policy.Policies, *failed: Any, **more: Any) -> Verdict:
+        verdict = judge(self, *failed, **more)
+        return verdict._replace(action=Action.DROP) if verdict.action is Action.STOP else verdict
+
+    patch.setattr(policy.Policies, "judge", dropping)
+
+
+def drops_are_not_counted(patch: pytest.MonkeyPatch) -> None:
+    outcome = Batch.outcome
+    patch.setattr(Batch, "outcome", lambda self: outcome(self)._replace(dropped=0))
+
+
+def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FailingKeys, "admits", lambda self, key: True)
+
+
+def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:
+    """… and lifts without asking whether something was parked meanwhile, and forgets it."""
+
+    def lift(self: MemoryParkingStore, key: ParkedKey) -> bool:
+        at = (key.consumer, key.key_hash)
+        self._lots.pop(at, None)
+        return self._keys.pop(at, None) is not None
+
+    real, reads = MemoryParkingStore.parked, iter(range(10**6))
+
+    def parked(self: MemoryParkingStore, *which: Any) -> Any:
+        return [] if next(reads) % 3 == 2 else real(self, *which)
+
+    patch.setattr(MemoryParkingStore, "lift", lift)
+    patch.setattr(MemoryParkingStore, "parked", parked)
+
+
+def a_redrive_skips_what_fails(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Redrive, "_failed", lambda self, key, head, reason: self._remove(head))
+
+
+def a_redrive_is_taken_for_a_batch(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(processor, "asks_for_redrive", lambda entries: False)
+
+
+def parks_behind_without_a_gate(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MemoryParkingStore, "_has_key", lambda self, at: True)
+    patch.setattr(MemoryParkingStore, "_bump", lambda self, at, count: None)
+
+
+def a_failed_way_ends_as_handled(patch: pytest.MonkeyPatch) -> None:
+    """After the last attempt under a policy that parks, nothing is asked of the lot."""
+    patch.setattr(Settlement, "_park", lambda self, record, verdict, attempts: verdict)
+
+
+BUGS: tuple[Bug, ...] = (
+    goes_on_with_the_key_after_a_failure,
+    a_key_may_run_twice_at_once,
+    a_retry_lets_its_key_go,
+    reports_the_highest_failure,
+    reports_every_failure,
+    reports_failures_only,
+    starts_although_the_quarantine_is_unknown,
+    does_not_read_the_quarantine,
+    forgets_that_it_quarantined_a_key,
+    what_cannot_be_parked_counts_as_parked,
+    parks_behind_only_the_first_and_settles_all,
+    an_overrun_counts_as_handled,
+    the_end_of_the_process_counts_as_handled,
+    an_aggregate_is_its_first_record,
+    an_aggregates_records_share_its_outer_key,
+    a_failure_that_stops_is_dropped,
+    drops_are_not_counted,
+    the_breaker_never_opens,
+    a_redrive_does_not_wait_for_its_hold,
+    a_redrive_skips_what_fails,
+    a_redrive_is_taken_for_a_batch,
+    parks_behind_without_a_gate,
+    a_failed_way_ends_as_handled,
+)
+
+SEARCHED_FROM: Mapping[Bug, int] = {
+    a_failure_that_stops_is_dropped: 16,
+    a_retry_lets_its_key_go: 24,
+    an_overrun_counts_as_handled: 16,
+    goes_on_with_the_key_after_a_failure: 28,
+    reports_every_failure: 15,
+    reports_failures_only: 15,
+    reports_the_highest_failure: 28,
+    starts_although_the_quarantine_is_unknown: 153,
+    the_breaker_never_opens: 132,
+    what_cannot_be_parked_counts_as_parked: 128,
+}
+"""Seeds that found a bug before: the search begins there."""

@@ -1,0 +1,83 @@
+"""Parked records, keys and a table for the tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import boto3
+from moto import mock_aws
+
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.stores import Parked, ParkedKey, key_hash
+from tests.support.entries import SHARD, STREAM_ARN, sequence
+
+CONSUMER = "billing"
+TABLE, BUCKET, LEASES = "order-events-parking", "order-events-payloads", "order-events-leases"
+TABLES = {TABLE: ("pk", "sk"), LEASES: ("leaseKey",)}
+ALICE = key_hash("alice")
+
+
+def parked(position: int, key: str = "alice", **fields: Any) -> Parked:
+    values: dict[str, Any] = {
+        "consumer": CONSUMER,
+        "key": key,
+        "stream": "order-events",
+        "source_arn": STREAM_ARN,
+        "shard_id": SHARD,
+        "sequence_number": sequence(position),
+        "sub_sequence_number": 0,
+        "arrival_ms": 1_780_000_000_071,
+        "data": b'{"n": 1}',
+        "reason": "RuntimeError: boom",
+        "attempts": 3,
+        "parked_ms": 1_780_000_001_000,
+        "rev": f"rev-{position}",
+    }
+    return Parked(**(values | fields))
+
+
+def parked_key(key: str = "alice", **fields: Any) -> ParkedKey:
+    values: dict[str, Any] = {
+        "consumer": CONSUMER,
+        "key": key,
+        "version": 1,
+        "since_ms": 1_780_000_001_000,
+        "reason": "RuntimeError: boom",
+    }
+    return ParkedKey(**(values | fields))
+
+
+@contextmanager
+def dynamodb_store() -> Iterator[DynamoDBParkingStore]:
+    """A store on an empty table of moto's, in this process."""
+    with mock_aws():
+        dynamodb = boto3.client("dynamodb", region_name="eu-west-1")
+        for table, keys in TABLES.items():
+            dynamodb.create_table(
+                TableName=table,
+                BillingMode="PAY_PER_REQUEST",
+                AttributeDefinitions=[{"AttributeName": k, "AttributeType": "S"} for k in keys],
+                KeySchema=[
+                    {"AttributeName": k, "KeyType": kind}
+                    for k, kind in zip(keys, ("HASH", "RANGE"), strict=False)
+                ],
+            )
+        s3 = boto3.client("s3", region_name="eu-west-1")
+        s3.create_bucket(
+            Bucket=BUCKET, CreateBucketConfiguration={"LocationConstraint": "eu-west-1"}
+        )
+        yield DynamoDBParkingStore(TABLE, client=dynamodb, s3=s3)
+        for client in (dynamodb, s3):
+            client.close()
+
+
+def wipe(store: DynamoDBParkingStore) -> None:
+    """Empties both tables and the bucket: cheaper than making them anew for every test."""
+    for table, keys in TABLES.items():
+        pages = store._client.get_paginator("scan").paginate(TableName=table)
+        for item in [item for page in pages for item in page["Items"]]:
+            store._client.delete_item(TableName=table, Key={key: item[key] for key in keys})
+    for each in store._s3.list_objects_v2(Bucket=BUCKET).get("Contents", []):
+        store._s3.delete_object(Bucket=BUCKET, Key=each["Key"])

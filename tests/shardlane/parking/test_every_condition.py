@@ -1,0 +1,672 @@
+"""Every condition of parking, taken out one at a time: the test named beside it fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
+
+from shardlane import processor
+from shardlane.batch import Batch, FailingKeys, Settlement
+from shardlane.errors import StoreUnavailable
+from shardlane.parking import lot
+from shardlane.parking import redrive as redriving
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.lot import OpenLot, Settled
+from shardlane.parking.redrive import Redrive
+from shardlane.parking.stores import First, MemoryParkingStore, Tries
+from shardlane.policy import Action, Policies, Verdict
+from tests.shardlane.parking import test_dynamodb_parking as on_dynamodb
+from tests.shardlane.parking import test_lot as on_the_lot
+from tests.shardlane.parking import test_processor_parking as in_the_processor
+from tests.shardlane.parking import test_redrive as in_a_redrive
+from tests.shardlane.parking import test_store_contract as contract
+from tests.shardlane.parking.lots import parked, parked_key
+
+Change = Callable[[dict[str, Any]], Any]
+TRUE, FALSE = "attribute_not_exists(nothing)", "attribute_exists(nothing)"
+
+# --- conditions of the stores -----------------------------------------------------------------
+
+
+def empty(store: Any) -> Any:
+    return store
+
+
+def with_alice(store: Any) -> Any:
+    """Alice's record 0 is parked."""
+    assert store.park_first(parked_key(), parked(0)) is First.PARKED
+    return store
+
+
+def held(store: Any) -> Any:
+    """… and a redrive called me holds her until 5,000."""
+    assert with_alice(store).acquire(parked_key(), "me", 1_000, 5_000)
+    return store
+
+
+class Loose:
+    """A DynamoDB client on which some requests are changed."""
+
+    def __init__(self, client: Any, operation: str, change: Change) -> None:
+        self._client, self._operation, self._change = client, operation, change
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._client, name)
+        if name != self._operation:
+            return method
+
+        def call(**request: Any) -> Any:
+            changed = self._change(request)
+            return method(**(request if changed is None else changed))
+
+        return call
+
+
+def condition(part: str, instead: str, *, where: str = "") -> Change:
+    """Replaces a part of a single write's condition; ``where``: part of its update."""
+
+    def change(request: dict[str, Any]) -> None:
+        if where in request.get("UpdateExpression", ""):
+            request["ConditionExpression"] = request["ConditionExpression"].replace(part, instead)
+
+    return change
+
+
+def put_of(prefix: str) -> Change:
+    """A transaction puts items of this kind whether they are there or not."""
+
+    def change(request: dict[str, Any]) -> None:
+        for write in request["TransactItems"]:
+            put = write.get("Put")
+            if put is not None and put["Item"]["pk"]["S"].startswith(prefix):
+                put["ConditionExpression"] = TRUE
+
+    return change
+
+
+def key_need_not_be_parked(request: dict[str, Any]) -> None:
+    for write in request["TransactItems"]:
+        if "Update" in write:
+            write["Update"]["ConditionExpression"] = TRUE
+
+
+def version_stays(request: dict[str, Any]) -> None:
+    for write in request["TransactItems"]:
+        if "Update" in write:
+            write["Update"]["UpdateExpression"] = "ADD n :count"
+            del write["Update"]["ExpressionAttributeValues"][":one"]
+
+
+def no_owner_check(request: dict[str, Any]) -> None:
+    items = request["TransactItems"]
+    request["TransactItems"] = [each for each in items if "ConditionCheck" not in each]
+
+
+def one_page(request: dict[str, Any]) -> dict[str, Any]:
+    return request | {"Limit": 1}
+
+
+STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
+    "park_first: the record is not in the lot": (
+        "transact_write_items",
+        put_of("lot#"),
+        contract.test_park_first_does_not_replace_a_parked_record,
+        with_alice,
+    ),
+    "park_first: the key is not parked": (
+        "transact_write_items",
+        put_of("gate#"),
+        contract.test_park_first_does_not_replace_a_parked_key,
+        held,
+    ),
+    "park_behind: no record is in the lot": (
+        "transact_write_items",
+        put_of("lot#"),
+        contract.test_park_behind_names_the_records_that_are_there_and_writes_nothing,
+        with_alice,
+    ),
+    "park_behind: the key is parked": (
+        "transact_write_items",
+        key_need_not_be_parked,
+        contract.test_park_behind_parks_nothing_without_a_parked_key,
+        empty,
+    ),
+    "park_behind: the version moves": (
+        "transact_write_items",
+        version_stays,
+        contract.test_park_behind_moves_the_version,
+        with_alice,
+    ),
+    "both: the owner check": (
+        "transact_write_items",
+        no_owner_check,
+        contract.test_who_does_not_own_the_lease_parks_nothing,
+        with_alice,
+    ),
+    "acquire: the key is parked": (
+        "update_item",
+        condition("attribute_exists(pk) AND", f"{TRUE} OR", where="holder = :holder"),
+        contract.test_a_hold_needs_a_parked_key,
+        empty,
+    ),
+    "acquire: nobody holds the key": (
+        "update_item",
+        condition("attribute_not_exists(holder)", TRUE),
+        contract.test_a_hold_that_lasts_is_not_taken,
+        held,
+    ),
+    "acquire: or the hold ran out": (
+        "update_item",
+        condition("hold_until < :now", f"(hold_until < :now AND {FALSE})"),
+        contract.test_a_hold_that_ran_out_is_taken,
+        held,
+    ),
+    "acquire: or it is ours already": (
+        "update_item",
+        condition("(holder = :holder OR", f"({FALSE} OR"),
+        contract.test_a_hold_whose_answer_was_lost_is_taken_again,
+        held,
+    ),
+    "acquire: nobody tried the key since": (
+        "update_item",
+        condition("attribute_not_exists(due_ms)", TRUE),
+        contract.test_a_key_that_was_tried_since_it_was_read_is_left_alone,
+        held,
+    ),
+    "lift: the lifter holds the key": (
+        "delete_item",
+        condition("holder = :holder", f"(holder = :holder OR {TRUE})"),
+        contract.test_lifting_needs_the_hold,
+        held,
+    ),
+    "lift: nothing was parked since": (
+        "delete_item",
+        condition("ver = :ver", f"(ver = :ver OR {TRUE})"),
+        contract.test_lifting_needs_the_version_that_was_read,
+        held,
+    ),
+    "extend: who extends holds the key": (
+        "update_item",
+        condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="SET hold_until"),
+        contract.test_who_lost_the_hold_cannot_extend_it,
+        held,
+    ),
+    "remove: it deletes what was read": (
+        "delete_item",
+        condition("rev = :rev", f"(rev = :rev OR {TRUE})"),
+        contract.test_remove_does_not_delete_what_was_parked_since,
+        held,
+    ),
+    "note_failure: of what was read": (
+        "update_item",
+        condition("rev = :rev", f"(rev = :rev OR {TRUE})"),
+        contract.test_a_failure_is_counted,
+        held,
+    ),
+    "release: who gives the hold up has it": (
+        "update_item",
+        condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="REMOVE"),
+        contract.test_a_hold_is_given_up_by_who_has_it,
+        held,
+    ),
+    "reschedule: nobody tried the key since": (
+        "update_item",
+        condition("attribute_not_exists(due_ms)", TRUE),
+        contract.test_a_key_is_rescheduled_unless_it_was_tried_since,
+        held,
+    ),
+}
+"""Condition → the call and the change that takes it out, the test that fails, and its store."""
+
+
+@pytest.mark.parametrize("name", STORE_CONDITIONS)
+def test_on_a_table_the_contract_fails_without(name: str, dynamodb: DynamoDBParkingStore) -> None:
+    operation, change, proof, prepared = STORE_CONDITIONS[name]
+    store = prepared(dynamodb)
+    client, dynamodb._client = dynamodb._client, Loose(dynamodb._client, operation, change)
+    try:
+        with pytest.raises((AssertionError, KeyError)):
+            proof(store)
+    finally:
+        dynamodb._client = client
+
+
+def _unowned(name: str) -> Callable[..., Any]:
+    real = getattr(MemoryParkingStore, name)
+    return lambda self, *args: real(self, *args[: 2 if name == "park_first" else 3])
+
+
+def _yes(*_: Any) -> bool:
+    return True
+
+
+def _no(*_: Any) -> bool:
+    return False
+
+
+def _is_there(self: Any, at: Any, record: Any) -> bool:
+    return record.place in self._lots.get(at, {})
+
+
+def _free_only(self: Any, key: Any, now_ms: int) -> bool:
+    return key.holder is None
+
+
+def _forced(self: Any, key: Any, **fields: Any) -> Any:
+    at = (key.consumer, key.key_hash)
+    self._keys[at] = changed = replace(self._keys[at], **fields)
+    return changed
+
+
+IN_MEMORY: dict[str, tuple[str, Callable[..., Any]]] = {
+    "park_first: the record is not in the lot": ("_is_parked", _no),
+    "park_first: the key is not parked": ("_has_key", _no),
+    "park_behind: no record is in the lot": ("_is_parked", _no),
+    "park_behind: the key is parked": (
+        "_has_key",
+        lambda self, at: self._keys.setdefault(at, parked_key()),
+    ),
+    "park_behind: the version moves": ("_bump", lambda *_: None),
+    "both: the owner check": ("park_first", _unowned("park_first")),
+    "acquire: the key is parked": ("acquire", lambda self, found, *_: found),
+    "acquire: nobody holds the key": ("_is_free", _yes),
+    "acquire: or the hold ran out": ("_is_free", _free_only),
+    "acquire: or it is ours already": ("_has_hold", _no),
+    "acquire: nobody tried the key since": ("_is_untried", _yes),
+    "lift: the lifter holds the key": ("_holds", _yes),
+    "lift: nothing was parked since": ("_is_at", _yes),
+    "extend: who extends holds the key": ("_change", _forced),
+    "remove: it deletes what was read": ("_is_same", _is_there),
+    "note_failure: of what was read": ("_is_same", _is_there),
+    "release: who gives the hold up has it": ("_change", _forced),
+    "reschedule: nobody tried the key since": ("_is_untried", _yes),
+}
+
+
+@pytest.mark.parametrize("name", STORE_CONDITIONS)
+def test_in_memory_the_contract_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, _, proof, prepared = STORE_CONDITIONS[name]
+    store = prepared(MemoryParkingStore(owns=lambda check: False))
+    monkeypatch.setattr(MemoryParkingStore, *IN_MEMORY[name])
+    with pytest.raises(AssertionError):
+        proof(store)
+
+
+def test_both_stores_are_tried_without_each() -> None:
+    assert set(IN_MEMORY) == set(STORE_CONDITIONS)
+
+
+@pytest.mark.parametrize("name", STORE_CONDITIONS)
+def test_with_it_the_contract_holds(name: str) -> None:
+    """Else the tests above would show nothing."""
+    _, _, proof, prepared = STORE_CONDITIONS[name]
+    proof(prepared(MemoryParkingStore(owns=lambda check: False)))
+
+
+def test_reading_one_page_of_parked_keys_is_caught(dynamodb: DynamoDBParkingStore) -> None:
+    class OnePage(Loose):
+        def __getattr__(self, name: str) -> Any:
+            method = getattr(self._client, name)
+            if name != "query":
+                return method
+            return lambda **request: {"Items": method(**request)["Items"]}
+
+    client, dynamodb._client = dynamodb._client, OnePage(dynamodb._client, "", one_page)
+    try:
+        with pytest.raises(AssertionError):
+            contract.test_every_page_of_parked_keys_is_read(dynamodb)
+    finally:
+        dynamodb._client = client
+
+
+def test_reads_that_are_not_consistent_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    def careless(*args: Any, client: Any, **more: Any) -> Any:
+        def eventual(request: dict[str, Any]) -> dict[str, Any]:
+            return request | {"ConsistentRead": False}
+
+        return DynamoDBParkingStore(*args, client=Loose(client, "query", eventual), **more)
+
+    monkeypatch.setattr(on_dynamodb, "DynamoDBParkingStore", careless)
+    with pytest.raises(AssertionError):
+        on_dynamodb.test_every_read_is_consistent()
+
+
+# --- conditions of the processor and of the redriver ------------------------------------------
+
+INLINE = in_the_processor.Driver("inline")
+Removal = Callable[[pytest.MonkeyPatch], None]
+
+
+class _Deaf(set[str]):
+    """A set of keys that nobody can be added to."""
+
+    def add(self, key: str) -> None: ...
+
+
+def starts_without_reading(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OpenLot, "parked_keys", lambda self: set())
+
+
+def starts_after_a_failed_read(patch: pytest.MonkeyPatch) -> None:
+    def careless(batch: Batch, of: OpenLot) -> bool:
+        with suppress(StoreUnavailable):
+            batch.settlement.parked_keys = of.parked_keys()
+        return True
+
+    patch.setattr(processor, "_knows_parked_keys", careless)
+
+
+def gives_up_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lot.Patience, "__call__", lambda self, call, **_: call())
+
+
+def forgets_to_mark_the_key(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.parked_keys
+    patch.setattr(OpenLot, "parked_keys", lambda self: _Deaf(real(self)))
+
+
+def gate_exists_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.park_first
+
+    def careless(self: OpenLot, *args: Any) -> First:
+        answer = real(self, *args)
+        return First.PARKED if answer is First.KEY_IS_PARKED else answer
+
+    patch.setattr(OpenLot, "park_first", careless)
+
+
+def replays_end_it(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.park_behind
+
+    def careless(self: OpenLot, records: Any, *more: Any) -> Settled:
+        store = self._store
+
+        class Once:
+            def __getattr__(self, name: str) -> Any:
+                return getattr(store, name)
+
+            def park_behind(self, *args: Any) -> Any:
+                return store.park_behind(*args)._replace(already_parked=())
+
+        self._store = Once()
+        try:
+            return real(self, records, *more)
+        finally:
+            self._store = store
+
+    patch.setattr(OpenLot, "park_behind", careless)
+
+
+def lifted_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.park_behind
+
+    def careless(self: OpenLot, records: Any, *more: Any) -> Settled:
+        real(self, records, *more)
+        return Settled(tuple(range(len(records))), lifted=False)
+
+    patch.setattr(OpenLot, "park_behind", careless)
+
+
+def parked_out_of_order(patch: pytest.MonkeyPatch) -> None:
+    real = OpenLot.park_behind
+
+    def last_only(self: OpenLot, records: Any, *more: Any) -> Settled:
+        if real(self, records[-1:], *more).lifted:
+            return Settled((), lifted=True)
+        return Settled((len(records) - 1,), lifted=False)
+
+    patch.setattr(OpenLot, "park_behind", last_only)
+
+
+def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FailingKeys, "admits", lambda self, key: True)
+
+
+def any_number_may_be_quarantined(patch: pytest.MonkeyPatch) -> None:
+    unless_too_many_fail = Settlement._unless_too_many_fail
+
+    def unbounded(self: Settlement, key: str, verdict: Any) -> Any:
+        parked_keys, self.parked_keys = self.parked_keys, set()
+        try:
+            return unless_too_many_fail(self, key, verdict)
+        finally:
+            self.parked_keys = parked_keys
+
+    patch.setattr(Settlement, "_unless_too_many_fail", unbounded)
+
+
+def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Batch, "finish_overrun", lambda self: None)
+
+
+def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("shardlane.batch.FAIR_SHARE", 0.0)
+
+
+def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:
+    return lambda patch: test(INLINE, MemoryParkingStore())
+
+
+def inline(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:
+    return lambda patch: test(INLINE)
+
+
+CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
+    "the parked keys are read first": (
+        starts_without_reading,
+        with_memory(in_the_processor.test_a_quarantined_key_is_not_handled),
+    ),
+    "if they cannot be read, nothing starts": (
+        starts_after_a_failed_read,
+        lambda patch: (
+            in_the_processor.test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before()
+        ),
+    ),
+    "they are asked for until the margin": (
+        gives_up_at_once,
+        lambda patch: (
+            in_the_processor.test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before()
+        ),
+    ),
+    "a record that is in the lot already marks its key": (
+        forgets_to_mark_the_key,
+        inline(in_the_processor.test_a_record_that_is_in_the_lot_already_quarantines_its_key),
+    ),
+    "a key that somebody else parked: behind it": (
+        gate_exists_counts_as_parked,
+        inline(in_the_processor.test_a_gate_that_somebody_else_made_quarantines_the_key),
+    ),
+    "replays are left out and the rest is parked behind": (
+        replays_end_it,
+        lambda patch: on_the_lot.test_replays_count_as_settled(),
+    ),
+    "a key that was lifted: its records run": (
+        lifted_counts_as_parked,
+        inline(in_the_processor.test_a_quarantine_lifted_meanwhile_lets_the_records_run_in_order),
+    ),
+    "the key's next records are parked in order": (
+        parked_out_of_order,
+        lambda patch: (
+            on_the_lot.test_a_transaction_takes_as_many_bytes_as_fit_and_at_least_one_record()
+        ),
+    ),
+    "the breaker": (
+        the_breaker_never_opens,
+        with_memory(in_the_processor.test_an_outage_parks_no_more_than_the_breaker_lets),
+    ),
+    "the bound on quarantined keys": (
+        any_number_may_be_quarantined,
+        with_memory(in_the_processor.test_nothing_new_is_parked_when_many_keys_are_quarantined),
+    ),
+    "a handler that overran is parked": (
+        an_overrun_is_left,
+        lambda patch: in_the_processor.test_a_handler_that_hangs_is_parked_with_the_reason(
+            "thread", 1, MemoryParkingStore()
+        ),
+    ),
+    "a handler that started late is not": (
+        who_overran_is_always_parked,
+        lambda patch: (
+            in_the_processor.test_a_handler_that_started_late_is_delivered_again_and_not_parked(
+                MemoryParkingStore()
+            )
+        ),
+    ),
+}
+"""Condition → what takes it out, and the test that fails."""
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+def test_its_test_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    remove, proof = CONDITIONS[name]
+    proof(monkeypatch)  # with the condition it passes
+    remove(monkeypatch)
+    with pytest.raises(AssertionError):
+        proof(monkeypatch)
+
+
+# --- conditions of a redrive ------------------------------------------------------------------
+
+
+def lifts_at_the_version_of_now(self: Any, found: Any) -> bool:
+    """As if the version were read after the lot."""
+    now = self.key(found.consumer, found.key_hash)
+    return _LIFT(self, replace(found, version=now.version))
+
+
+def holds_without_counting(self: Any, found: Any, holder: str, now_ms: int, until_ms: int) -> Any:
+    held = _ACQUIRE(self, found, holder, now_ms, until_ms)
+    at = (found.consumer, found.key_hash)
+    if held is not None:
+        self._keys[at] = replace(held, tries=found.tries)
+    return held
+
+
+def for_ever(answer: Callable[..., Any]) -> Callable[..., Any]:
+    """What makes a redrive go round and round; the rounds are counted."""
+    left = iter(range(100))
+
+    def call(*args: Any) -> Any:
+        assert next(left, None) is not None, "it never ends"
+        return answer(*args)
+
+    return call
+
+
+def no_records(*_: Any, **more: Any) -> dict[str, Any]:
+    return {"Records": []}
+
+
+_LIFT, _ACQUIRE = MemoryParkingStore.lift, MemoryParkingStore.acquire
+
+REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
+    "the hold outlasts the time-out": (
+        redriving,
+        "SKEW_MS",
+        0,
+        in_a_redrive.test_the_hold_outlasts_the_time_out,
+    ),
+    "the version is read before the lot": (
+        MemoryParkingStore,
+        "lift",
+        lifts_at_the_version_of_now,
+        lambda: in_a_redrive.test_a_record_parked_behind_at_the_last_moment_is_redriven_too(
+            "after parked"
+        ),
+    ),
+    "lifting compares the version": (
+        MemoryParkingStore,
+        "_is_at",
+        _yes,
+        lambda: in_a_redrive.test_a_record_parked_behind_at_the_last_moment_is_redriven_too(
+            "before lift"
+        ),
+    ),
+    "who lost the hold stops": (
+        MemoryParkingStore,
+        "extend",
+        for_ever(lambda self, found, until_ms: found),
+        lambda: in_a_redrive.test_who_lost_the_hold_stops("extend"),
+    ),
+    "what was handled leaves the lot": (
+        MemoryParkingStore,
+        "remove",
+        for_ever(_yes),
+        in_a_redrive.test_a_key_is_redriven_in_order_and_lifted,
+    ),
+    "a failure gives the hold up": (
+        MemoryParkingStore,
+        "release",
+        _yes,
+        in_a_redrive.test_it_stops_at_the_first_record_that_fails_after_one_attempt,
+    ),
+    "the event holds a record": (
+        in_a_redrive,
+        "redrive_event",
+        no_records,
+        in_a_redrive.test_code_that_does_not_know_the_marker_finds_one_valid_record,
+    ),
+    "the event brings the time": (
+        Redrive,
+        "_now_ms",
+        lambda self: self.clock.wall_ms(),
+        in_a_redrive.test_the_event_may_bring_the_time,
+    ),
+    "a key has a next try": (
+        Tries,
+        "is_due",
+        _yes,
+        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day,
+    ),
+    "the attempt counts before the handler starts": (
+        MemoryParkingStore,
+        "acquire",
+        holds_without_counting,
+        in_a_redrive.test_a_record_that_kills_its_process_does_so_at_growing_intervals_too,
+    ),
+    "the record's own policy applies": (
+        Policies,
+        "judge",
+        lambda *_: Verdict(Action.PARK, "as every record"),
+        in_a_redrive.test_its_own_policy_may_drop_a_record,
+    ),
+    "a record needs half of the time-out": (
+        Redrive,
+        "may_start",
+        property(lambda self: _yes, lambda self, asked: None),
+        in_a_redrive.test_a_record_starts_only_while_half_of_the_time_out_is_left,
+    ),
+    "three failing keys end a run": (
+        redriving,
+        "MOST_FAILING",
+        1_000,
+        in_a_redrive.test_three_keys_that_fail_in_a_row_end_a_run,
+    ),
+    "one success makes the others due": (
+        Redrive,
+        "_try_others_sooner",
+        lambda *_: None,
+        in_a_redrive.test_one_success_makes_every_key_due_at_once,
+    ),
+    "a key rests after a day": (
+        Tries,
+        "rests",
+        False,
+        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day,
+    ),
+}
+"""Condition → what is changed, into what, and the test that fails."""
+
+
+@pytest.mark.parametrize("name", REDRIVE_CONDITIONS)
+def test_a_redrives_test_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    where, attribute, instead, proof = REDRIVE_CONDITIONS[name]
+    proof()
+    monkeypatch.setattr(where, attribute, instead, raising=False)
+    with pytest.raises((AssertionError, UnexpectedBatchTypeError)):
+        proof()

@@ -1,0 +1,155 @@
+from __future__ import annotations
+
+from threading import Event
+from typing import Any
+
+import pytest
+
+from shardlane import ParkingLot, Record
+from shardlane.clock import SystemClock
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.lot import BEHIND, LostOwnership, OpenLot, Settled
+from shardlane.parking.stores import MOST_BEHIND_BYTES, Behind, First, MemoryParkingStore
+from tests.support.entries import SHARD, sequence
+from tests.shardlane.parking.hooked_store import Outage
+from tests.shardlane.parking.lots import ALICE, CONSUMER
+from tests.support.stepped_clock import SteppedClock
+
+
+def record(position: int, key: str = "alice", data: bytes = b"{}") -> Record:
+    return Record(
+        stream="order-events",
+        shard_id=SHARD,
+        sequence_number=sequence(position),
+        partition_key=key,
+        data=data,
+        arrival_ms=1,
+    )
+
+
+def opened(
+    store: Any, clock: SteppedClock | None = None, until_s: float | None = 2_000.0, **more: Any
+) -> OpenLot:
+    lot = ParkingLot(consumer=CONSUMER, store=store)
+    return OpenLot(lot, clock=clock or SteppedClock(), until_s=until_s, draw=lambda: 0.5, **more)
+
+
+def places(store: MemoryParkingStore) -> list[str]:
+    return [each.sequence_number for each in store.parked(CONSUMER, ALICE)]
+
+
+def test_parks_first_and_then_behind() -> None:
+    store = MemoryParkingStore()
+    assert opened(store).park_first(record(0), "boom", 3) is First.PARKED
+    assert opened(store).parked_keys() == {"alice"}
+    settled = opened(store).park_behind([record(1), record(2)])
+    assert settled == Settled(indexes=(0, 1), lifted=False)
+    lot = store.parked(CONSUMER, ALICE)
+    assert [(each.sequence_number, each.reason, each.attempts) for each in lot] == [
+        (sequence(0), "boom", 3),
+        (sequence(1), BEHIND, 0),
+        (sequence(2), BEHIND, 0),
+    ]
+
+
+def test_replays_count_as_settled() -> None:
+    store = MemoryParkingStore()
+    opened(store).park_first(record(0), "boom", 3)
+    opened(store).park_behind([record(1), record(2)])
+    settled = opened(store).park_behind([record(each) for each in range(5)])
+    assert settled == Settled(indexes=(0, 1, 2, 3, 4), lifted=False)
+    assert places(store) == [sequence(each) for each in range(5)]
+
+
+def test_a_lifted_key_leaves_the_records_to_the_handler() -> None:
+    assert opened(MemoryParkingStore()).park_behind([record(0), record(1)]) == Settled((), True)
+
+
+def test_replays_are_settled_even_if_the_key_was_lifted_meanwhile() -> None:
+    class Lifting(MemoryParkingStore):
+        def park_behind(self, *args: Any) -> Behind:
+            answer = super().park_behind(*args)
+            self._keys.clear()  # a redriver, between the first transaction and the second
+            return answer
+
+    store = Lifting()
+    opened(store).park_first(record(0), "boom", 3)
+    assert opened(store).park_behind([record(0), record(1)]) == Settled(indexes=(0,), lifted=True)
+
+
+def test_a_transaction_takes_as_many_bytes_as_fit_and_at_least_one_record() -> None:
+    store = MemoryParkingStore()
+    opened(store).park_first(record(0), "boom", 3)
+    half = b"x" * (MOST_BEHIND_BYTES // 2)
+    records = [record(1, data=half), record(2, data=half), record(3, data=b"x")]
+    assert opened(store).park_behind(records) == Settled(indexes=(0, 1), lifted=False)
+    too_large = [record(4, data=half * 3), record(5)]
+    assert opened(store).park_behind(too_large) == Settled(indexes=(0,), lifted=False)
+
+
+@pytest.mark.parametrize("failure", ["park_first", "late_park_first"])
+def test_park_first_is_repeated_until_the_store_answers(failure: str) -> None:
+    outage, clock = Outage(**{failure: 3}), SteppedClock()
+    answer = opened(outage.store, clock).park_first(record(0), "boom", 3)
+    # Had it happened without an answer, the repetition finds the record: a replay of our own.
+    assert answer is (First.PARKED if failure == "park_first" else First.ALREADY_PARKED)
+    assert len(clock.slept_s) == 3
+    assert places(outage.memory) == [sequence(0)]
+
+
+@pytest.mark.parametrize("failure", ["park_behind", "late_park_behind"])
+def test_park_behind_is_repeated_until_the_store_answers(failure: str) -> None:
+    outage = Outage(**{failure: 1})
+    opened(outage.store).park_first(record(0), "boom", 3)
+    assert opened(outage.store).park_behind([record(1), record(2)]) == Settled((0, 1), False)
+    assert places(outage.memory) == [sequence(0), sequence(1), sequence(2)]
+
+
+def test_patience_ends_with_the_deadline() -> None:
+    outage, clock = Outage(keys=10**6), SteppedClock()
+    with pytest.raises(StoreUnavailable, match="throttled"):
+        opened(outage.store, clock, until_s=clock.now_s + 20).parked_keys()
+    assert 15 < sum(clock.slept_s) < 20
+
+
+def test_another_end_of_patience() -> None:
+    outage, clock = Outage(park_first=5), SteppedClock()
+    impatient = opened(outage.store, clock, until_s=clock.now_s)
+    with pytest.raises(StoreUnavailable):
+        impatient.park_first(record(0), "boom", 1)
+    assert impatient.until(clock.now_s + 60).park_first(record(0), "boom", 1) is First.PARKED
+
+
+def test_who_lost_the_lease_is_told() -> None:
+    store = MemoryParkingStore(owns=lambda check: False)
+    late = opened(store, owner={"TableName": "leases"})
+    with pytest.raises(LostOwnership):
+        late.park_first(record(0), "boom", 1)
+    with pytest.raises(LostOwnership):
+        late.park_behind([record(0)])
+    assert places(store) == []
+
+
+def test_a_store_that_hangs_is_left_in_time() -> None:
+    """An invocation has to answer before its time-out, whatever DynamoDB does."""
+    silence = Event()
+
+    class Silent(MemoryParkingStore):
+        blocking = True
+
+        def keys(self, consumer: str) -> Any:
+            silence.wait()
+
+    clock = SystemClock()
+    begun_s = clock.monotonic_s()
+    with pytest.raises(StoreUnavailable, match="did not answer in the time that is left"):
+        opened(Silent(), clock, until_s=begun_s + 0.05).parked_keys()  # type: ignore[arg-type]
+    assert clock.monotonic_s() - begun_s < 0.5
+    silence.set()
+
+
+def test_who_comes_again_by_itself_tries_once() -> None:
+    outage = Outage(keys=1)
+    with pytest.raises(StoreUnavailable):
+        opened(outage.store, until_s=None).parked_keys()
+    assert opened(outage.store, until_s=None).parked_keys() == set()

@@ -1,0 +1,521 @@
+"""Parked keys are tried again in the function that owns the handler, when an event asks for it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any
+
+import pytest
+from aws_lambda_powertools.utilities.batch import (
+    BatchProcessor,
+    EventType,
+    process_partial_response,
+)
+
+from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Park, ParkingLot, Record
+from shardlane.errors import ParkingError, RedriveRefused
+from shardlane.parking.lot import parked_lots, without_tables
+from shardlane.parking.redrive import redrive_event
+from shardlane.parking.stores import MemoryParkingStore, Parked, key_hash
+from tests.support.entries import Context, entry, sequence
+from tests.support.packed import packed
+from tests.shardlane.parking.hooked_store import Outage, hooked
+from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
+from tests.support.stepped_clock import SteppedClock
+
+TIMEOUT_MS = 30_000
+MINUTE_S = 60.0
+Handler = Callable[[Record], Any]
+
+
+def lot_with(*positions: int, keys: tuple[str, ...] = ("alice",)) -> MemoryParkingStore:
+    """A store in which these places of each key are parked."""
+    store = MemoryParkingStore()
+    for key in keys:
+        first, *others = (parked(each, key) for each in positions)
+        store.park_first(parked_key(key), first)
+        if others:
+            store.park_behind(CONSUMER, key_hash(key), others)
+    return store
+
+
+class Billing:
+    """A consumer function whose handler is ``handler``, and the schedule that invokes it."""
+
+    def __init__(self, store: Any, handler: Handler | None = None, **policies: Any) -> None:
+        self.store = store
+        self.clock = SteppedClock(1_780_000_000.0)
+        lot = ParkingLot(consumer=CONSUMER, store=store)
+        policy = policies.get("on_failure", FailurePolicy.park(lot, attempts=1))
+        self.processor = KeyedBatchProcessor(on_failure=policy, clock=self.clock)
+        self.handler = handler or (lambda record: None)
+        self.handled: list[tuple[str | None, int]] = []
+        """Key and place of each record that got through."""
+        self.context = Context(TIMEOUT_MS)
+
+    def _handle(self, record: Record) -> None:
+        self.handler(record)
+        place = (int(record.sequence_number) - int(sequence(0))) // 7
+        self.handled.append((record.partition_key, place))
+
+    def invoke(self, event: dict[str, Any]) -> Any:
+        return process_partial_response(
+            event=event,
+            record_handler=self._handle,
+            processor=self.processor,
+            context=self.context,  # type: ignore[arg-type]
+        )
+
+    def redrive(self, keys: list[str] | None = None, **more: Any) -> dict[str, Any]:
+        """By key hash, what came of it."""
+        response = self.invoke(redrive_event(keys, **more))
+        assert response["batchItemFailures"] == []
+        found: dict[str, Any] = response["shardlane"]["redrive"]["keys"]
+        return found
+
+    def minutes(self, count: int = 1) -> dict[str, Any]:
+        """So many runs of the schedule; what came of the last."""
+        for _ in range(count):
+            self.clock.now_s += MINUTE_S
+            found = self.redrive()
+        return found
+
+    def ends(self, found: dict[str, Any]) -> dict[str, str]:
+        names = {key_hash(name): name for name in ("alice", "bob", "carol", "dave", "erin")}
+        return {names[hash_]: each["end"] for hash_, each in found.items()}
+
+
+def broken(record: Record) -> None:
+    raise RuntimeError("still broken")
+
+
+def failing(*keys: str) -> Handler:
+    return lambda record: broken(record) if record.partition_key in keys else None
+
+
+# --- one key ------------------------------------------------------------------------------------
+
+
+def test_a_key_is_redriven_in_order_and_lifted() -> None:
+    store = lot_with(0, 1, 2)
+    billing = Billing(store)
+    assert billing.redrive() == {
+        ALICE: {"end": "lifted", "handled": 3, "skipped": 0, "reason": "", "at": None}
+    }
+    assert billing.handled == [("alice", 0), ("alice", 1), ("alice", 2)]
+    assert (store.keys(CONSUMER), store.parked(CONSUMER, ALICE)) == ([], [])
+
+
+def test_more_records_than_are_read_at_once_are_redriven_in_order() -> None:
+    store = lot_with(*range(50))
+    store.park_behind(CONSUMER, ALICE, [parked(each) for each in range(50, 99)])
+    billing = Billing(store)
+    billing.redrive()
+    assert billing.handled == [("alice", place) for place in range(99)]
+    assert store.keys(CONSUMER) == []
+
+
+def test_it_stops_at_the_first_record_that_fails_after_one_attempt() -> None:
+    store, calls = lot_with(0, 1, 2), list[str]()
+
+    def handler(record: Record) -> None:
+        calls.append(record.sequence_number)
+        if record.sequence_number == sequence(1):
+            broken(record)
+
+    found = Billing(store, handler).redrive()[ALICE]
+    assert (found["end"], found["handled"], found["at"]) == ("failed", 1, sequence(1))
+    assert found["reason"] == "RuntimeError: still broken"
+    assert calls == [sequence(0), sequence(1)]
+    assert store.parked(CONSUMER, ALICE) == [
+        parked(1, attempts=4, reason="RuntimeError: still broken"),
+        parked(2),
+    ]
+    (left,) = store.keys(CONSUMER)
+    assert left.holder is None
+
+
+def test_a_record_comes_back_as_it_was_delivered() -> None:
+    # An aggregate within an aggregate: the inner one is its producer's own business.
+    data, seen = packed([("bob", b"{}"), ("carol", b"{}")]), list[Any]()
+    store = MemoryParkingStore()
+    store.park_first(parked_key(), parked(0, data=data, sub_sequence_number=3))
+    Billing(store, seen.append).redrive()
+    (record,) = seen
+    assert (record.partition_key, record.data, record.sub_sequence_number) == ("alice", data, 3)
+
+
+def test_records_without_a_partition_key_wait_for_nobody() -> None:
+    """As on-demand streams deliver them: no order, no key in common."""
+    entries = [entry(position) for position in range(3)]
+    for each in entries:
+        del each["kinesis"]["partitionKey"]
+    store = MemoryParkingStore()
+    billing = Billing(store, lambda record: broken(record) if record.data == b"bad" else None)
+    entries[0]["kinesis"]["data"] = "YmFk"
+    for _ in range(2):  # the second time is a replay
+        assert billing.invoke({"Records": entries}) == {"batchItemFailures": []}
+    assert billing.handled == [(None, 1), (None, 2)] * 2
+    assert len(store.keys(CONSUMER)) == 1
+    billing.handler = lambda record: None
+    billing.minutes()
+    assert billing.handled[4:] == [(None, 0)]
+    assert store.keys(CONSUMER) == []
+
+
+def test_its_own_policy_may_drop_a_record() -> None:
+    lot = ParkingLot(consumer=CONSUMER, store=lot_with(0, 1))
+    policies = {RuntimeError: FailurePolicy.drop(), Exception: FailurePolicy.park(lot)}
+    billing = Billing(lot.open(), broken, on_failure=policies)
+    assert billing.ends(billing.redrive()) == {"alice": "lifted"}
+
+
+@pytest.mark.parametrize(("said", "end"), [(Drop("obsolete"), "lifted"), (Park("no"), "failed")])
+def test_a_handler_may_drop_its_record_and_parking_it_again_is_a_failure(
+    said: Exception, end: str
+) -> None:
+    def say(record: Record) -> None:
+        raise said
+
+    billing = Billing(lot_with(0), say)
+    assert billing.ends(billing.redrive()) == {"alice": end}
+
+
+def test_an_async_handler_is_awaited() -> None:
+    seen: list[str] = []
+
+    async def handle(record: Record) -> None:
+        seen.append(record.sequence_number)
+
+    billing = Billing(lot_with(0, 1))
+    process_partial_response(
+        event=redrive_event(), record_handler=handle, processor=billing.processor
+    )
+    assert seen == [sequence(0), sequence(1)]
+
+
+def test_a_key_whose_payload_is_gone_has_failed_and_holds_up_no_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = lot_with(0, keys=("alice", "bob"))
+
+    def payload(record: Parked) -> bytes:
+        if record.key == "alice":
+            raise ParkingError("a part is gone")
+        return b"{}"
+
+    monkeypatch.setattr(store, "payload", payload)
+    billing = Billing(store)
+    assert billing.ends(billing.redrive()) == {"alice": "failed", "bob": "lifted"}
+
+
+# --- races --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("moment", ["before lift", "after parked"])
+def test_a_record_parked_behind_at_the_last_moment_is_redriven_too(moment: str) -> None:
+    store, added = lot_with(0), list[object]()
+    when, call = moment.split()
+
+    def park_behind(name: str) -> None:
+        if name == call and not store.parked(CONSUMER, ALICE) and not added:
+            added.append(store.park_behind(CONSUMER, ALICE, [parked(1)]))
+
+    hooks = (park_behind,) if when == "before" else (lambda name: None, park_behind)
+    billing = Billing(hooked(store, *hooks))
+    billing.redrive()
+    assert added
+    assert billing.handled == [("alice", 0), ("alice", 1)]
+    assert store.keys(CONSUMER) == []
+
+
+@pytest.mark.parametrize("call", ["parked", "lift", "extend"])
+def test_who_lost_the_hold_stops(call: str) -> None:
+    """It ran out, and another redrive took the key."""
+    store = lot_with(0, 1)
+    later_ms = 10**13
+
+    def take_over(name: str) -> None:
+        (found,) = store.keys(CONSUMER)
+        if name == call and found.holder != "other":
+            store.acquire(found, "other", later_ms, later_ms)
+
+    billing = Billing(hooked(store, take_over))
+    billing.redrive()
+    (left,) = store.keys(CONSUMER)
+    assert left.holder == "other"
+    assert len(billing.handled) == (0 if call == "extend" else 2)
+
+
+def test_the_hold_outlasts_the_time_out() -> None:
+    store = lot_with(0)
+
+    def look(record: Record) -> None:
+        (found,) = store.keys(CONSUMER)
+        now_ms = round(billing.clock.wall_ms())
+        assert found.hold_until_ms == now_ms + TIMEOUT_MS + 60_000  # of clock skew
+
+    billing = Billing(store, look)
+    assert billing.ends(billing.redrive()) == {"alice": "lifted"}
+
+
+def test_a_long_run_renews_its_hold_and_stops_if_it_is_lost() -> None:
+    store = lot_with(0, 1)
+
+    def sleep_long(record: Record) -> None:
+        billing.clock.now_s += 1_000
+        (found,) = store.keys(CONSUMER)
+        assert store.acquire(found, "other", round(billing.clock.wall_ms()), 10**13)
+
+    billing = Billing(store, sleep_long)
+    assert billing.ends(billing.redrive()) == {"alice": "not held"}
+    assert billing.handled == [("alice", 0)]
+
+
+def test_an_old_redrive_does_not_lift_a_key_that_was_parked_anew() -> None:
+    store, again = lot_with(0), list[bool]()
+
+    def anew(name: str) -> None:
+        if name == "lift" and not again:
+            again.append(True)  # another redrive took over and lifted; the key was poison again
+            (found,) = store.keys(CONSUMER)
+            other = store.acquire(found, "other", 10**13, 10**13)
+            assert other is not None
+            assert store.lift(other)
+            store.park_first(parked_key(), parked(5))
+
+    Billing(hooked(store, anew)).redrive()
+    assert store.keys(CONSUMER) == [parked_key()]
+    assert store.parked(CONSUMER, ALICE) == [parked(5)]
+
+
+CALLS = ["keys", "acquire", "extend", "parked", "remove", "lift", "note_failure", "release"]
+
+
+@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("late", ["", "late_"])
+def test_a_call_that_is_lost_is_repeated_whether_it_happened_or_not(call: str, late: str) -> None:
+    outage = Outage(**{f"{late}{call}": 2})
+    outage.memory.park_first(parked_key(), parked(0))
+    fails = call in ("note_failure", "release")
+    billing = Billing(outage.store, broken if fails else None)
+    assert billing.ends(billing.redrive()) == {"alice": "failed" if fails else "lifted"}
+    assert all(left.holder is None for left in outage.memory.keys(CONSUMER))
+
+
+def test_a_store_that_stays_away_ends_the_run_and_its_hold_runs_out() -> None:
+    outage = Outage(remove=10**6)
+    outage.memory.park_first(parked_key(), parked(0))
+    billing = Billing(outage.store)
+    response = billing.invoke(redrive_event())
+    assert "throttled" in response["shardlane"]["redrive"]["error"]
+    outage.left.clear()
+    assert billing.ends(billing.minutes(1)) == {"alice": "not held"}
+    assert billing.ends(billing.minutes(1)) == {"alice": "lifted"}
+    assert billing.handled == [("alice", 0)] * 2  # at least once
+
+
+# --- which keys, and when -----------------------------------------------------------------------
+
+
+def test_a_healthy_lot_costs_one_read_a_run() -> None:
+    outage = Outage()
+    assert Billing(outage.store).redrive() == {}
+    assert outage.calls == ["keys"]
+
+
+def tried_at(billing: Billing, minutes: int) -> list[int]:
+    """The minutes at which alice was tried."""
+    return [minute for minute in range(1, minutes + 1) if ALICE in billing.minutes()]
+
+
+def test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day() -> None:
+    billing = Billing(lot_with(0, 1), broken)
+    tries = tried_at(billing, 3_000)
+    waits = [after - before for before, after in pairwise(tries)]
+    assert tries[0] == 1
+    assert waits[:6] == [1, 2, 4, 8, 16, 32]
+    assert {30 <= wait <= 60 for wait in waits[6:]} == {True}
+    assert 22 * 60 < tries[-1] <= 24 * 60
+    (resting,) = billing.store.keys(CONSUMER)
+    assert resting.tries.rests
+    billing.handler = lambda record: None
+    assert billing.minutes(60) == {}
+    assert billing.ends(billing.redrive([ALICE])) == {"alice": "lifted"}  # a person comes
+
+
+def test_a_key_that_got_on_starts_anew_with_its_tries() -> None:
+    billing = Billing(lot_with(0, 1), broken)
+    billing.minutes(16)
+    billing.handler = lambda record: broken(record) if record.sequence_number == sequence(1) else 0
+    assert billing.redrive([ALICE])[ALICE]["handled"] == 1
+    (left,) = billing.store.keys(CONSUMER)
+    assert left.tries.times == 1
+
+
+def test_the_event_may_bring_the_time() -> None:
+    """A simulation's clock is not the machine's."""
+    billing = Billing(lot_with(0), broken)
+    for time_ms, is_tried in ((5_000, True), (5_001, False), (70_000, True), (70_001, False)):
+        assert (ALICE in billing.redrive(time_ms=time_ms)) == is_tried
+
+
+def test_a_record_that_kills_its_process_does_so_at_growing_intervals_too() -> None:
+    def die(record: Record) -> None:
+        raise KeyboardInterrupt
+
+    billing = Billing(lot_with(0), die)
+    deaths: list[int] = []
+    for minute in range(70):
+        try:
+            billing.minutes()
+        except KeyboardInterrupt:
+            deaths.append(minute)
+    assert deaths == [0, 2, 4, 8, 16, 32, 64]
+
+
+def test_a_record_starts_only_while_half_of_the_time_out_is_left() -> None:
+    store = lot_with(0, 1, 2, keys=("alice", "bob"))
+
+    def slow(record: Record) -> None:
+        billing.context.left_ms -= 8_000
+
+    billing = Billing(store, slow)
+    assert billing.ends(billing.redrive()) == {"alice": "no time"}
+    assert billing.handled == [("alice", 0), ("alice", 1)]
+    billing.context.left_ms = 10 * TIMEOUT_MS
+    assert billing.ends(billing.minutes()) == {"alice": "lifted", "bob": "lifted"}
+
+
+EVERYBODY = ("alice", "bob", "carol", "dave", "erin")
+
+
+def test_three_keys_that_fail_in_a_row_end_a_run() -> None:
+    billing = Billing(lot_with(0, keys=EVERYBODY), broken)
+    assert list(billing.ends(billing.minutes()).values()) == ["failed"] * 3
+    rest = billing.ends(billing.minutes())
+    assert len(rest) == 3  # those whose turn did not come are first
+    assert len(billing.redrive([key_hash(key) for key in EVERYBODY])) == 5  # named: all of them
+
+
+def test_one_success_makes_every_key_due_at_once() -> None:
+    billing = Billing(lot_with(0, keys=("alice", "bob")), broken)
+    billing.minutes(130)  # the next tries are up to an hour away
+    billing.handler = lambda record: None
+    billing.store.park_first(parked_key("carol"), parked(0, "carol"))
+    assert billing.ends(billing.minutes()) == {"carol": "lifted"}
+    assert billing.ends(billing.minutes()) == {"alice": "lifted", "bob": "lifted"}
+
+
+def test_others_success_does_not_have_poison_tried_every_minute() -> None:
+    billing = Billing(lot_with(0), failing("alice"))
+    tries = 0
+    for number in range(600):
+        billing.store.park_first(parked_key("bob"), parked(number, "bob"))
+        tries += ALICE in billing.minutes()
+    assert tries < 600 / 4 + 5
+
+
+def test_only_the_keys_that_are_named() -> None:
+    billing = Billing(lot_with(0, keys=("alice", "bob")))
+    found = billing.redrive([key_hash("bob"), key_hash("carol")], consumer=CONSUMER)
+    assert billing.ends(found) == {"bob": "lifted", "carol": "not parked"}
+    assert billing.handled == [("bob", 0)]
+
+
+def test_the_first_record_can_be_skipped_for_good(caplog: pytest.LogCaptureFixture) -> None:
+    billing = Billing(lot_with(0, 1))
+    found = billing.redrive([ALICE], skip_first="test data, ticket 4711")[ALICE]
+    assert (found["end"], found["handled"], found["skipped"]) == ("lifted", 1, 1)
+    assert billing.handled == [("alice", 1)]
+    assert f"skipped {sequence(0)}: test data, ticket 4711" in caplog.text
+
+
+# --- the event ----------------------------------------------------------------------------------
+
+
+def test_code_that_does_not_know_the_marker_finds_one_valid_record() -> None:
+    seen: list[Any] = []
+    processor = BatchProcessor(event_type=EventType.KinesisDataStreams)
+    process_partial_response(
+        event=json.loads(json.dumps(redrive_event())),
+        record_handler=lambda record: seen.append(record.kinesis.data_as_json()),
+        processor=processor,
+    )
+    assert seen == [{}]
+
+
+def test_a_mappings_response_has_no_word_about_redrives() -> None:
+    response = Billing(MemoryParkingStore()).invoke({"Records": [entry(0, "bob")]})
+    assert response == {"batchItemFailures": []}
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        {"keys": ["a"], "consumer": "shipping"},
+        {"keys": "all"},
+        {"keys": "due", "holder": "me"},
+    ],
+)
+def test_what_is_damaged_or_meant_for_another_function_is_refused(asked: dict[str, Any]) -> None:
+    event = redrive_event()
+    event["Records"][0]["shardlane"]["redrive"] = asked
+    billing = Billing(lot_with(0))
+    with pytest.raises(RedriveRefused):
+        billing.invoke(event)
+    assert billing.handled == []
+
+
+@pytest.mark.parametrize("policy", [FailurePolicy.stop(), FailurePolicy.drop()])
+def test_a_lot_is_read_until_it_is_empty_whatever_the_policy_is_now(
+    policy: FailurePolicy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = lot_with(0)
+    monkeypatch.setattr("shardlane.parking.dynamodb_store.DynamoDBParkingStore", lambda _: store)
+    monkeypatch.setenv("PARKING_TABLE", "lot")
+    monkeypatch.setenv("PARKING_CONSUMER", CONSUMER)
+    billing = Billing(store, on_failure=policy)
+    billing.invoke({"Records": [entry(1, "alice"), entry(2, "bob")]})
+    assert billing.handled == [("bob", 2)]
+    billing.redrive()
+    assert billing.handled == [("bob", 2), ("alice", 0), ("alice", 1)]
+
+
+def test_a_function_without_a_lot_refuses() -> None:
+    billing = Billing(lot_with(0), on_failure=FailurePolicy.stop())
+    with pytest.raises(RedriveRefused, match="this function has none"):
+        billing.redrive()
+
+
+def test_metrics_tell_of_keys_that_need_a_person(capsys: pytest.CaptureFixture[str]) -> None:
+    billing = Billing(lot_with(0, keys=("alice", "bob")), failing("alice"))
+    billing.minutes(1)
+    billing.minutes(25 * 60)
+    values = [
+        {name: json.loads(line)[name] for name in ("ParkedKeys", "RestingKeys", "LiftedKeys")}
+        for line in re.findall(r"^\{.*\}$", capsys.readouterr().out, re.MULTILINE)
+    ]
+    assert values[0] == {"ParkedKeys": 1, "RestingKeys": 0, "LiftedKeys": 1}
+    assert values[-1] == {"ParkedKeys": 1, "RestingKeys": 1, "LiftedKeys": 0}
+
+
+@without_tables()  # other tests of this process have lots, too
+def test_who_plays_the_schedule_can_ask_whether_anything_is_parked() -> None:
+    store = lot_with(0)
+    billing = Billing(store)
+    assert any(lot.open() is store for lot in parked_lots())
+    billing.redrive()
+    assert not any(lot.open() is store for lot in parked_lots())
+
+
+def test_it_is_not_asked_again_and_again_when_the_store_is_away() -> None:
+    outage = Outage(keys=10**6)
+    billing = Billing(outage.store)
+    begun_s = billing.clock.now_s
+    response = billing.invoke(redrive_event())
+    assert response["shardlane"]["redrive"]["error"]
+    assert billing.clock.now_s - begun_s < TIMEOUT_MS / 1000

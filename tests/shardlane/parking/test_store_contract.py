@@ -1,0 +1,271 @@
+"""What every parking store promises: each condition of the protocol, one test each."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from shardlane.parking.stores import (
+    MOST_BEHIND,
+    UNTRIED,
+    Behind,
+    First,
+    MemoryParkingStore,
+    ParkingStore,
+    Tries,
+    key_hash,
+)
+from tests.support.entries import SHARD, sequence
+from tests.shardlane.parking.lots import (
+    ALICE,
+    CONSUMER,
+    LEASES,
+    parked,
+    parked_key,
+)
+
+ME_OWNS = {
+    "TableName": LEASES,
+    "Key": {"leaseKey": {"S": SHARD}},
+    "ConditionExpression": "leaseOwner = :me",
+    "ExpressionAttributeValues": {":me": {"S": "me"}},
+}
+
+
+TRIED = Tries(1, first_ms=1_000, due_ms=61_000)
+HELD = parked_key(holder="me", hold_until_ms=5_000, tries=TRIED)
+
+
+@pytest.fixture(params=["memory", "dynamodb"])
+def store(request: pytest.FixtureRequest) -> ParkingStore:
+    if request.param == "memory":
+        return MemoryParkingStore(owns=lambda check: False)
+    found: ParkingStore = request.getfixturevalue("dynamodb")
+    return found
+
+
+@pytest.fixture
+def with_alice(store: ParkingStore) -> ParkingStore:
+    """A store in which alice's record 0 is parked."""
+    assert store.park_first(parked_key(), parked(0)) is First.PARKED
+    return store
+
+
+@pytest.fixture
+def held(with_alice: ParkingStore) -> ParkingStore:
+    """… and a redrive called me holds her from 1,000 to 5,000."""
+    assert with_alice.acquire(parked_key(), "me", 1_000, 5_000) == HELD
+    return with_alice
+
+
+def test_an_empty_table_has_no_parked_key(store: ParkingStore) -> None:
+    assert store.keys(CONSUMER) == []
+
+
+def test_the_parked_keys_are_those_of_one_consumer(with_alice: ParkingStore) -> None:
+    other = replace(parked_key("bob"), consumer="shipping")
+    with_alice.park_first(other, parked(1, "bob", consumer="shipping"))
+    with_alice.park_first(parked_key("carol"), parked(2, "carol"))
+    assert sorted(each.key for each in with_alice.keys(CONSUMER)) == ["alice", "carol"]
+
+
+def test_every_page_of_parked_keys_is_read(store: ParkingStore) -> None:
+    # A page of a query is 1 MB: 30 keys whose keys are long do not fit.
+    keys = [f"{number}-{'k' * 1_000}" for number in range(30)]
+    reason = "x" * 40_000
+    for number, key in enumerate(keys):
+        store.park_first(parked_key(key, reason=reason), parked(number, key))
+    assert sorted(each.key for each in store.keys(CONSUMER)) == sorted(keys)
+
+
+def test_park_first_puts_the_record_and_its_key(with_alice: ParkingStore) -> None:
+    assert with_alice.key(CONSUMER, ALICE) == parked_key()
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0)]
+
+
+def test_park_first_does_not_replace_a_parked_record(with_alice: ParkingStore) -> None:
+    replay = parked(0, rev="other", attempts=9)
+    assert with_alice.park_first(parked_key(), replay) is First.ALREADY_PARKED
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0)]
+
+
+def test_park_first_does_not_replace_a_parked_key(held: ParkingStore) -> None:
+    before = held.key(CONSUMER, ALICE)
+    assert held.park_first(parked_key(), parked(1)) is First.KEY_IS_PARKED
+    assert held.key(CONSUMER, ALICE) == before
+    assert held.parked(CONSUMER, ALICE) == [parked(0)]
+
+
+def test_park_behind_moves_the_version(with_alice: ParkingStore) -> None:
+    assert with_alice.park_behind(CONSUMER, ALICE, [parked(1), parked(2)]) == Behind()
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0), parked(1), parked(2)]
+    assert with_alice.key(CONSUMER, ALICE) == parked_key(version=2, count=3)
+
+
+def test_park_behind_takes_as_many_records_as_it_says(with_alice: ParkingStore) -> None:
+    records = [parked(position) for position in range(1, 1 + MOST_BEHIND)]
+    assert with_alice.park_behind(CONSUMER, ALICE, records) == Behind()
+    assert len(with_alice.parked(CONSUMER, ALICE)) == 1 + MOST_BEHIND
+
+
+def test_park_behind_names_the_records_that_are_there_and_writes_nothing(
+    with_alice: ParkingStore,
+) -> None:
+    answer = with_alice.park_behind(CONSUMER, ALICE, [parked(1), parked(0, rev="other")])
+    assert answer == Behind(already_parked=(1,))
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0)]
+    assert with_alice.key(CONSUMER, ALICE) == parked_key()
+
+
+def test_park_behind_parks_nothing_without_a_parked_key(store: ParkingStore) -> None:
+    assert store.park_behind(CONSUMER, ALICE, [parked(1)]) == Behind(lifted=True)
+    assert store.parked(CONSUMER, ALICE) == []
+    assert store.key(CONSUMER, ALICE) is None
+
+
+# The owner check of a long-running consumer
+
+
+def test_who_does_not_own_the_lease_parks_nothing(with_alice: ParkingStore) -> None:
+    answer = with_alice.park_first(parked_key("bob"), parked(1, "bob"), ME_OWNS)
+    assert answer is First.NOT_OWNER
+    assert with_alice.park_behind(CONSUMER, ALICE, [parked(1)], ME_OWNS) == Behind(not_owner=True)
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0)]
+    assert with_alice.key(CONSUMER, key_hash("bob")) is None
+
+
+# Redrives
+
+
+def test_a_hold_counts_the_attempt_at_once(held: ParkingStore) -> None:
+    assert held.key(CONSUMER, ALICE) == HELD
+
+
+def test_a_hold_needs_a_parked_key(store: ParkingStore) -> None:
+    assert store.acquire(parked_key(), "me", 1_000, 5_000) is None
+    assert store.key(CONSUMER, ALICE) is None
+
+
+def test_a_hold_that_lasts_is_not_taken(held: ParkingStore) -> None:
+    assert held.acquire(HELD, "other", 5_000, 9_000) is None
+
+
+def test_a_hold_that_ran_out_is_taken(held: ParkingStore) -> None:
+    assert held.acquire(HELD, "other", 5_001, 9_000)
+
+
+def test_a_hold_whose_answer_was_lost_is_taken_again(held: ParkingStore) -> None:
+    assert held.acquire(parked_key(), "me", 1_000, 5_000) == HELD
+
+
+def test_a_key_that_was_tried_since_it_was_read_is_left_alone(held: ParkingStore) -> None:
+    assert held.release(HELD)
+    assert held.acquire(parked_key(), "other", 2_000, 9_000) is None
+    assert held.acquire(parked_key(tries=TRIED), "other", 2_000, 9_000)
+
+
+def test_the_lot_is_read_in_the_order_of_sequence_numbers(with_alice: ParkingStore) -> None:
+    # As text "9" sorts behind "10"; a parent shard's numbers are below its child's.
+    records = [
+        parked(0, sequence_number="10", shard_id="shardId-000000000001"),
+        parked(0, sequence_number="9", shard_id="shardId-000000000002", sub_sequence_number=2),
+        parked(0, sequence_number="9", shard_id="shardId-000000000002", sub_sequence_number=10),
+    ]
+    with_alice.park_behind(CONSUMER, ALICE, records)
+    assert with_alice.parked(CONSUMER, ALICE) == [records[1], records[2], records[0], parked(0)]
+    assert with_alice.parked(CONSUMER, ALICE, most=1) == [records[1]]
+
+
+def test_every_page_of_a_lot_is_read(with_alice: ParkingStore) -> None:
+    records = [parked(position, data=b"x" * 300_000) for position in range(1, 6)]
+    for record in records:
+        with_alice.park_behind(CONSUMER, ALICE, [record])
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(0), *records]
+
+
+def test_a_key_is_lifted(held: ParkingStore) -> None:
+    held.remove(parked(0))
+    assert held.lift(HELD)
+    assert held.key(CONSUMER, ALICE) is None
+
+
+def test_lifting_needs_the_hold(held: ParkingStore) -> None:
+    assert not held.lift(replace(HELD, holder="other"))
+    assert held.key(CONSUMER, ALICE) is not None
+
+
+def test_lifting_needs_the_version_that_was_read(held: ParkingStore) -> None:
+    held.park_behind(CONSUMER, ALICE, [parked(1)])
+    assert not held.lift(HELD)
+    assert held.lift(replace(HELD, version=2))
+
+
+def test_the_end_of_a_hold_moves(held: ParkingStore) -> None:
+    held.park_behind(CONSUMER, ALICE, [parked(1)])
+    now = replace(HELD, hold_until_ms=7_000, version=2, count=2)
+    assert held.extend(HELD, 7_000) == now
+    assert held.key(CONSUMER, ALICE) == now
+
+
+def test_who_lost_the_hold_cannot_extend_it(held: ParkingStore) -> None:
+    assert held.extend(replace(HELD, holder="other"), 7_000) is None
+    assert held.key(CONSUMER, ALICE) == HELD
+
+
+def test_a_hold_is_given_up_by_who_has_it(held: ParkingStore) -> None:
+    assert not held.release(replace(HELD, holder="other"))
+    assert held.key(CONSUMER, ALICE) == HELD
+    assert held.release(replace(HELD, tries=TRIED))
+    assert held.key(CONSUMER, ALICE) == parked_key(tries=TRIED)
+
+
+def test_a_key_is_rescheduled_unless_it_was_tried_since(held: ParkingStore) -> None:
+    held.release(HELD)
+    assert not held.reschedule(parked_key(), UNTRIED)
+    assert held.reschedule(parked_key(tries=TRIED), UNTRIED)
+    assert held.reschedule(parked_key(), TRIED)
+    assert held.key(CONSUMER, ALICE) == parked_key(tries=TRIED)
+
+
+def test_remove_deletes_what_was_read(held: ParkingStore) -> None:
+    assert held.remove(parked(0))
+    assert held.parked(CONSUMER, ALICE) == []
+    assert not held.remove(parked(0))
+
+
+def test_remove_does_not_delete_what_was_parked_since(held: ParkingStore) -> None:
+    assert not held.remove(parked(0, rev="earlier"))
+    assert held.parked(CONSUMER, ALICE) == [parked(0)]
+
+
+def test_a_failure_is_counted(held: ParkingStore) -> None:
+    assert held.note_failure(parked(0), "still broken")
+    assert held.parked(CONSUMER, ALICE) == [parked(0, attempts=4, reason="still broken")]
+    assert not held.note_failure(parked(0, rev="earlier"), "other")
+    assert not held.note_failure(parked(1), "not there")
+    assert held.parked(CONSUMER, ALICE) == [parked(0, attempts=4, reason="still broken")]
+
+
+# Payloads
+
+
+def test_a_payload_comes_back_whatever_its_size(with_alice: ParkingStore) -> None:
+    large = with_alice.fitted(parked(1, data=b"x" * 1_000_000))
+    with_alice.park_behind(CONSUMER, ALICE, [large, parked(2, data=b"")])
+    found = with_alice.parked(CONSUMER, ALICE)
+    assert [with_alice.payload(each) for each in found] == [b'{"n": 1}', b"x" * 1_000_000, b""]
+    assert with_alice.remove(found[1])
+
+
+def test_every_field_comes_back(with_alice: ParkingStore) -> None:
+    record = parked(
+        1,
+        sequence_number=sequence(1),
+        sub_sequence_number=7,
+        whole_event=True,
+        source_arn="",
+        data=bytes(range(256)),
+    )
+    with_alice.park_behind(CONSUMER, ALICE, [record])
+    assert with_alice.parked(CONSUMER, ALICE)[1] == record

@@ -1,0 +1,195 @@
+from __future__ import annotations
+
+import json
+import re
+from itertools import pairwise
+from typing import Any
+
+from stacks.synth import ROOT
+from tests.stacks.cloud_assembly import CloudAssembly
+
+ALARM = "AWS::CloudWatch::Alarm"
+# Dimensions under which the services publish (Lambda Developer Guide, "Types of metrics for Lambda
+# functions"; Kinesis Developer Guide, "Monitoring … with Amazon CloudWatch"): under others, or
+# none, there never is a value.
+MAPPING = frozenset({"EventSourceMappingUUID"})
+FUNCTION = frozenset({"FunctionName"})
+STREAM = frozenset({"StreamName"})
+FAN_OUT = frozenset({"StreamName", "ConsumerName"})
+PROCESSOR = frozenset({"consumer", "function"})
+PUBLISHED = {
+    "ArrivalToReceive": {"service", "label"},
+    **dict.fromkeys(("IteratorAge", "DestinationDeliveryFailures", "Throttles"), FUNCTION),
+    **dict.fromkeys(("Invocations", "Duration"), FUNCTION),
+    **dict.fromkeys(("PolledEventCount", "FailedInvokeEventCount", "DroppedEventCount"), MAPPING),
+    "OnFailureDestinationDeliveredEventCount": MAPPING,
+    **dict.fromkeys(("IncomingRecords", "IncomingBytes", "GetRecords.Success"), STREAM),
+    "ReadProvisionedThroughputExceeded": STREAM,
+    "WriteProvisionedThroughputExceeded": STREAM,
+    "SubscribeToShard.Success": FAN_OUT,
+    "SubscribeToShard.RateExceeded": FAN_OUT,
+    "SubscribeToShardEvent.MillisBehindLatest": FAN_OUT,
+    "ApproximateNumberOfMessagesVisible": {"QueueName"},
+    "ApproximateAgeOfOldestMessage": {"QueueName"},
+    **dict.fromkeys(("FailedRecords", "RetriedRecords", "ParkedRecords"), PROCESSOR),
+    **dict.fromkeys(("DroppedRecords", "ParkedKeys", "OldestParkedKeyAge"), PROCESSOR),
+    "RestingKeys": PROCESSOR,
+}
+NAMESPACES = {
+    "AWS/Lambda": (MAPPING, FUNCTION),
+    "AWS/Kinesis": (STREAM, FAN_OUT),
+    "AWS/SQS": ({"QueueName"},),
+    "Shardlane": (PROCESSOR,),
+    "Orders": ({"service", "label"},),
+}
+EVERY_CONSUMER = {
+    "failed",
+    "dropped",
+    "on-failure",
+    "destination",
+    "dead",
+    "iterator-age",
+    "losing",
+    "throttled",
+    "resting",
+    "parked-age",
+}
+WORKER_ALARMS = {"silent", "late", "losing", "gaps", "checkpoint-age", "held-up"}
+ALARMS = {
+    *(f"lambda-{kind}-{what}" for kind in ("standard", "efo") for what in EVERY_CONSUMER),
+    *("lambda-efo-behind", "lambda-efo-subscribe"),
+    *("stream-reads-throttled", "stream-writes-throttled"),
+}
+
+
+def _dimensions(alarm: dict[str, Any]) -> dict[str, Any]:
+    return {each["Name"]: each["Value"] for each in alarm["Dimensions"]}
+
+
+def _widgets(assembly: CloudAssembly) -> list[dict[str, Any]]:
+    """The dashboard's widgets; a reference in its body becomes the text ``stack:logical id``."""
+    body = assembly.one("AWS::CloudWatch::Dashboard").properties["DashboardBody"]
+    parts = []
+    for part in body["Fn::Join"][1]:
+        if isinstance(part, str):
+            parts.append(part)
+        elif part == {"Ref": "AWS::Region"}:
+            parts.append("here")
+        else:
+            parts.append(assembly.follow(part)[0].logical_id)
+    widgets: list[dict[str, Any]] = json.loads("".join(parts))["widgets"]
+    return widgets
+
+
+def _lines(widget: dict[str, Any]) -> list[tuple[str, str, dict[str, str], str]]:
+    """(namespace, metric, dimensions, statistic) of each line of a widget, also of those that a
+    line is computed of."""
+    return [
+        (line[0], line[1], dict(zip(line[2:-1:2], line[3:-1:2], strict=True)), line[-1]["stat"])
+        for line in widget["properties"].get("metrics", [])
+        if "expression" not in line[0]
+    ]
+
+
+def test_the_alarms_of_each_consumer_and_of_the_stream(distinct: CloudAssembly) -> None:
+    names = [alarm.properties["AlarmName"] for alarm in distinct.of_type(ALARM)]
+    assert sorted(names) == sorted(f"shardlane-test-{name}" for name in ALARMS)
+
+
+def test_every_alarm_has_the_dimensions_its_metric_is_published_under(
+    distinct: CloudAssembly,
+) -> None:
+    for alarm in distinct.of_type(ALARM):
+        properties = alarm.properties
+        dimensions = set(_dimensions(properties))
+        assert dimensions == PUBLISHED[properties["MetricName"]]
+        assert dimensions in NAMESPACES[properties["Namespace"]]
+
+
+def test_somebody_is_told_when_it_begins_and_when_it_is_over(distinct: CloudAssembly) -> None:
+    topic = {"Ref": distinct.one("AWS::SNS::Topic").logical_id}
+    for alarm in distinct.of_type(ALARM):
+        assert alarm.properties["AlarmActions"] == alarm.properties["OKActions"] == [topic]
+    subscription = distinct.one("AWS::SNS::Subscription").properties
+    assert (subscription["Endpoint"], subscription["TopicArn"]) == ("orders@example.com", topic)
+
+
+def test_this_accounts_alarms_may_publish(distinct: CloudAssembly) -> None:
+    """A topic's own policy replaces the one under which they may."""
+    topic = {"Ref": distinct.one("AWS::SNS::Topic").logical_id}
+    policy = distinct.one("AWS::SNS::TopicPolicy").properties
+    assert policy["Topics"] == [topic]
+    denied, allowed = policy["PolicyDocument"]["Statement"]
+    assert (denied["Effect"], denied["Condition"]) == (
+        "Deny",
+        {"Bool": {"aws:SecureTransport": "false"}},
+    )
+    assert allowed == {
+        "Sid": allowed["Sid"],
+        "Effect": "Allow",
+        "Principal": {"Service": "cloudwatch.amazonaws.com"},
+        "Action": "sns:Publish",
+        "Resource": topic,
+        "Condition": {"StringEquals": {"aws:SourceAccount": {"Ref": "AWS::AccountId"}}},
+    }
+
+
+def test_without_an_address_nobody_is_told(dev: CloudAssembly) -> None:
+    assert dev.of_type("AWS::SNS::Topic") == []
+    assert not [each for each in dev.of_type(ALARM) if "AlarmActions" in each.properties]
+
+
+def test_every_alarm_says_whose_it_is_and_what_it_means(distinct: CloudAssembly) -> None:
+    for alarm in distinct.of_type(ALARM):
+        whose, _, reason = alarm.properties["AlarmDescription"].partition(": ")
+        assert whose in ("lambda-standard", "lambda-efo", "stream")
+        assert alarm.properties["AlarmName"].startswith(f"shardlane-test-{whose}-")
+        assert reason.split()[0] in ("records", "reads", "writes")
+        assert reason.endswith(".")
+
+
+def test_every_alarm_has_a_section_of_the_runbook() -> None:
+    page = (ROOT / "docs/operations/runbooks.md").read_text("utf-8")
+    sections = dict(
+        re.findall(r"^## `([a-z-]+)`\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+    )
+    expected = {re.sub("^(lambda-standard|lambda-efo|stream)-", "", name) for name in ALARMS}
+    expected |= WORKER_ALARMS
+    assert set(sections) == expected
+    for name, text in sections.items():
+        for part in ("**It means**", "**Look at**", "**Do**"):
+            assert part in text, f"{name} has no {part}"
+
+
+def test_every_line_of_the_dashboard_has_the_dimensions_it_is_published_under(
+    distinct: CloudAssembly,
+) -> None:
+    widgets = _widgets(distinct)
+    lines = [line for widget in widgets for line in _lines(widget)]
+    for _, metric, dimensions, _ in lines:
+        assert set(dimensions) == PUBLISHED[metric], metric
+    assert {metric for _, metric, _, _ in lines} == set(PUBLISHED)
+    for widget in widgets:
+        assert widget["type"] == "text" or widget["properties"]["region"] == "here"
+
+
+def test_the_dashboard_asks_its_questions_from_top_to_bottom(distinct: CloudAssembly) -> None:
+    widgets = _widgets(distinct)
+    questions = [
+        (each["y"], each["properties"]["markdown"]) for each in widgets if each["type"] == "text"
+    ]
+    assert [text for _, text in sorted(questions)] == [
+        "## Is data flowing?",
+        "## How late is it?",
+        "## Who is throttled?",
+        "## What went wrong?",
+        "## What waits?",
+        "## What does it cost?",
+    ]
+
+
+def test_no_question_is_without_a_graph(otherwise: CloudAssembly) -> None:
+    widgets = sorted(_widgets(otherwise), key=lambda each: (each["y"], each["x"]))
+    kinds = [each["type"] for each in widgets]
+    assert ("text", "text") not in pairwise(kinds)
+    assert kinds[-1] == "metric"

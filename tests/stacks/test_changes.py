@@ -1,0 +1,236 @@
+"""Every setting can be changed on a deployed stage in one deployment, and what is lost by it is in
+the docs."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from stacks.settings import StageSettings
+from stacks.synth import ROOT
+from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.conftest import KEY, Synthesized
+from tests.stacks.deployment import conflicts, lost
+
+BEFORE: dict[str, Any] = {
+    "policy": "stop",
+    "stream_name": "orders",
+    "standard": {"function_name": "bill"},
+    "efo": {"function_name": "ship"},
+}
+WORKER = {"worker": {"image": "public.ecr.aws/orders/worker:1"}}
+"""Only where it is about them: they are half of the template."""
+EXISTING = "arn:aws:kinesis:eu-west-1:111122223333:stream/old-orders"
+CONSUMER, MAPPING = "AWS::Kinesis::StreamConsumer", "AWS::Lambda::EventSourceMapping"
+FUNCTION, STREAM = "AWS::Lambda::Function", "AWS::Kinesis::Stream"
+READERS = [CONSUMER, CONSUMER, MAPPING, MAPPING]
+OF_A_FUNCTION: dict[str, tuple[Any, list[str]]] = {
+    "function_name": ("charge", [FUNCTION]),
+    "memory_mb": (512, []),
+    "timeout_s": (60, []),
+    "workers": (16, []),
+    "reserved_concurrency": (20, []),
+    "log_keys": (True, []),
+    "log_level": ("DEBUG", []),
+    "mapping.batch_size": (50, []),
+    "mapping.batching_window_s": (3, []),
+    "mapping.parallelization_factor": (5, []),
+    "mapping.starting_position": ("LATEST", [MAPPING, FUNCTION]),
+    "mapping.starting_timestamp_s": (1_780_000_000, [MAPPING, FUNCTION]),
+    "mapping.retry_attempts": (400, []),
+    "mapping.max_record_age_s": (600, []),
+    "mapping.bisect_on_error": (False, []),
+}
+CHANGES: dict[str, tuple[Any, list[str]]] = {
+    "removal": ("destroy", []),
+    "policy": ("park", []),
+    "architecture": ("x86_64", []),
+    "key_arn": (KEY, []),
+    "stream_name": ("invoices", [STREAM, *READERS]),
+    "stream_mode": ("on-demand", []),
+    "shard_count": (2, []),
+    "warm_throughput_mibps": (100, []),
+    "max_record_kib": (10_240, []),
+    "stream_retention_hours": (72, []),
+    "stream_arn": (EXISTING, [STREAM, *READERS]),
+    "lambda_efo_consumer_name": ("pushed", [CONSUMER, MAPPING]),
+    "boto3_efo_consumer_name": ("pulled", [CONSUMER]),
+    "service_name": ("orders", []),
+    "metrics_namespace": ("Orders", []),
+    "log_retention_days": (30, []),
+    "on_failure": ("bucket", ["AWS::SQS::Queue"]),
+    "on_failure_retention_days": (7, []),
+    "on_failure_bucket_days": (7, []),
+    "alarm_email": ("orders@example.com", []),
+    "late_after_s": (30, []),
+    "parked_after_s": (30, []),
+    "worker.image": (None, ["AWS::DynamoDB::Table"]),
+    "worker.handler": ("invoices:handle", []),
+    "worker.source": ("efo", []),
+    "worker.start": ("horizon", []),
+    "worker.tasks": (3, []),
+    "worker.workers": (16, []),
+    "worker.cpu_units": (512, []),
+    "worker.memory_mb": (2_048, []),
+    "worker.stop_timeout_s": (90, []),
+    "load": (True, []),
+    "tags": ({"team": "orders"}, []),
+    **{f"standard.{key}": each for key, each in OF_A_FUNCTION.items()},
+    "efo.function_name": OF_A_FUNCTION["function_name"],
+    "efo.mapping.starting_position": OF_A_FUNCTION["mapping.starting_position"],
+}
+"""Setting → another value, and the types of what the change deletes or replaces."""
+TOGETHER: dict[str, dict[str, Any]] = {
+    "stream_arn": {"stream_name": None},
+    "warm_throughput_mibps": {"stream_mode": "on-demand"},
+    "mapping.starting_timestamp_s": {"mapping.starting_position": "AT_TIMESTAMP"},
+}
+"""Settings that go with another one."""
+IN_PLACE = [path for path, (_, types) in CHANGES.items() if not types]
+APART = ("policy", "stream_mode", "warm_throughput_mibps")
+"""They do not go with all of the others."""
+
+
+def changed(settings: dict[str, Any], path: str, value: Any) -> dict[str, Any]:
+    """``None`` leaves the setting out."""
+    key, _, rest = path.partition(".")
+    if rest:
+        return settings | {key: changed(settings.get(key, {}), rest, value)}
+    others = {name: each for name, each in settings.items() if name != key}
+    return others if value is None else others | {key: value}
+
+
+@pytest.fixture(scope="module")
+def small(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Sources that are staged quickly: what is in them changes no other resource."""
+    folder = tmp_path_factory.mktemp("sources")
+    for name in (
+        "functions/order_latency",
+        "functions/load",
+        "layers/dependencies",
+        "layers/shardlane",
+    ):
+        (folder / name).mkdir(parents=True)
+        (folder / name / "handler.py").write_text("")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def before(synthesized: Synthesized, small: Path) -> CloudAssembly:
+    return synthesized(BEFORE, sources=small)
+
+
+@pytest.fixture(scope="module")
+def with_worker(synthesized: Synthesized, small: Path) -> CloudAssembly:
+    return synthesized(BEFORE | WORKER, sources=small)
+
+
+def _paths(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
+    for name, field in model.model_fields.items():
+        kind = field.annotation
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
+            yield from _paths(kind, f"{prefix}{name}.")
+        else:
+            yield prefix + name
+
+
+def test_no_setting_is_forgotten() -> None:
+    """Both functions have the same ones."""
+    paths = set(_paths(StageSettings))
+    assert set(CHANGES) <= paths
+    assert {each for each in paths if not each.startswith("efo.")} <= set(CHANGES)
+
+
+def test_many_settings_change_in_place(
+    with_worker: CloudAssembly, synthesized: Synthesized, small: Path
+) -> None:
+    settings = BEFORE | WORKER
+    for path in set(IN_PLACE) - set(APART):
+        settings = changed(settings, path, CHANGES[path][0])
+    after = synthesized(settings, sources=small)
+    assert lost(with_worker, after) == []
+    assert conflicts(with_worker, after) == conflicts(after, with_worker) == []
+
+
+@pytest.mark.parametrize("path", [path for path in CHANGES if path not in IN_PLACE] + [*APART])
+def test_a_setting_can_be_changed_and_changed_back(
+    path: str, request: pytest.FixtureRequest, synthesized: Synthesized, small: Path
+) -> None:
+    value, expected = CHANGES[path]
+    with_worker = path.startswith(("worker", "stream_arn"))
+    before: CloudAssembly = request.getfixturevalue("with_worker" if with_worker else "before")
+    settings = changed(BEFORE | WORKER if with_worker else BEFORE, path, value)
+    for name, others in TOGETHER.items():
+        if path.endswith(name):
+            for other, with_it in others.items():
+                settings = changed(settings, path.removesuffix(name) + other, with_it)
+    after = synthesized(settings, sources=small)
+    assert lost(before, after) == sorted(expected)
+    assert conflicts(before, after) == conflicts(after, before) == []
+    assert before.templates != after.templates
+
+
+def test_nothing_is_exported_that_another_stack_could_hold_on_to(before: CloudAssembly) -> None:
+    assert len(before.templates) == 1
+    assert "Export" not in str(before.templates)
+
+
+def test_the_docs_say_of_each_setting_what_changing_it_does() -> None:
+    page = (ROOT / "docs/lab/deploying.md").read_text("utf-8")
+    rows = dict(re.findall(r"^\| `([a-z0-9_.]+)` \|.*\| ([^|]+) \|$", page, re.MULTILINE))
+    expected = {path.removeprefix("standard."): each for path, each in CHANGES.items()}
+    expected = {path: each for path, each in expected.items() if not path.startswith("efo.")}
+    assert set(rows) == set(expected)
+    for name, (_, types) in expected.items():
+        assert rows[name].startswith("in place") is not types, name
+
+
+def test_other_code_replaces_nothing(
+    before: CloudAssembly, synthesized: Synthesized, small: Path, tmp_path: Path
+) -> None:
+    other = tmp_path / "sources"
+    shutil.copytree(small, other)
+    for path in other.rglob("handler.py"):
+        path.write_text("changed = True")
+    after = synthesized(BEFORE, sources=other)
+    assert before.asset_hashes() != after.asset_hashes()
+    assert lost(before, after) == conflicts(before, after) == []
+
+
+def test_two_stages_stand_side_by_side(synthesized: Synthesized, small: Path) -> None:
+    """In one account and region, also if they read one stream."""
+    settings = {"stream_arn": EXISTING} | WORKER
+    stages = {"stages": {"one": settings, "two": settings}}
+    one, two = (synthesized(sources=small, stage=name, **stages) for name in ("one", "two"))
+    assert not set(one.templates) & set(two.templates)
+    names = [
+        {
+            (each.type, value)
+            for each in assembly.resources
+            for name, value in each.properties.items()
+            if isinstance(value, str)
+            and re.fullmatch(r"[A-Za-z]*Name", name)
+            and name not in ("MetricName", "StreamName", "PolicyName")
+        }
+        for assembly in (one, two)
+    ]
+    assert len(names[0]) > 25
+    assert names[0] & names[1] == set()
+
+
+def test_the_check_sees_what_cloudformation_refuses(
+    before: CloudAssembly, synthesized: Synthesized, small: Path
+) -> None:
+    """The same function and stream in another mapping, and a name that is taken."""
+    after = synthesized(BEFORE, sources=small)
+    for each in after.resources:
+        if each.type == MAPPING:
+            each.properties["StartingPosition"] = "LATEST"
+    assert lost(before, after) == [MAPPING, MAPPING]
+    assert len(conflicts(before, after)) == 2

@@ -1,0 +1,264 @@
+"""How synthesis starts, what it says when it cannot, and what linters find in its templates."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardlane_cli.main import main
+from stacks.synth import (
+    ROOT,
+    SILENCE,
+    NodeError,
+    SettingsError,
+    SynthesisError,
+    check_version,
+    prepare_node,
+    synthesize,
+)
+from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.conftest import DISTINCT, ECR_IMAGE, OTHERWISE, Synthesized
+
+
+def test_a_missing_node_is_named_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("JSII_NODE", "no-such-node")
+    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer, and `no-such-node` is not"):
+        prepare_node()
+
+
+@pytest.mark.parametrize("version", ["v18.20.4", "v8.0.0", "", "20.1.0"])
+def test_an_old_or_odd_node_is_refused(version: str) -> None:
+    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer; `node --version` says"):
+        check_version("node", version)
+
+
+@pytest.mark.parametrize("version", ["v20.0.0", "v24.1.0", "v100.0.0"])
+def test_a_newer_node_is_fine(version: str) -> None:
+    check_version("node", version)
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "20"), ("18", "18,20"), ("20", "20")])
+def test_what_the_user_silenced_stays_silenced(
+    monkeypatch: pytest.MonkeyPatch, before: str, after: str
+) -> None:
+    monkeypatch.setenv(SILENCE, before)
+    prepare_node()
+    assert os.environ[SILENCE] == after
+
+
+def test_a_bad_setting_stops_synthesis_before_anything_is_written(tmp_path: Path) -> None:
+    stages = {"dev": {"shard_count": 0}}
+    with pytest.raises(SettingsError, match=r"stages\.dev\.shard_count is 0"):
+        synthesize(tmp_path / "out", context={"stages": stages}, bundle=False)
+    assert not list((tmp_path / "out").glob("*.template.json"))
+
+
+def test_a_layer_that_pip_cannot_fill_says_why(tmp_path: Path) -> None:
+    """Through Node.js and back; the pin is malformed, so pip fails before it asks any index."""
+    for folder in ("functions", "layers"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    requirements = tmp_path / "layers" / "dependencies" / "requirements.txt"
+    requirements.write_text("no requirement at all\n")
+    with pytest.raises(SynthesisError, match=r"(?s)pip could not install .*Invalid requirement"):
+        synthesize(tmp_path / "out", sources=tmp_path)
+
+
+def test_context_goes_over_that_of_cdk_json(synthesized: Synthesized) -> None:
+    assert set(synthesized(stage="prod").templates) == {"shardlane-prod"}
+
+
+def _run_app(**environment: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, str(ROOT / "app.py")],
+        cwd=ROOT,
+        env=os.environ | environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+def test_app_py_says_in_one_line_what_is_missing() -> None:
+    done = _run_app(JSII_NODE="no-such-node")
+    assert done.returncode == 1
+    assert done.stderr.startswith("error: the AWS CDK needs Node.js 20 or newer")
+    assert done.stderr.count("\n") == 1
+
+
+@pytest.mark.slow("starts a second Python and Node.js, as the CDK command line does")
+def test_the_command_line_gets_the_templates_that_the_tests_see(
+    tmp_path: Path, dev: CloudAssembly
+) -> None:
+    context = json.loads((ROOT / "cdk.json").read_text("utf-8"))["context"]
+    done = _run_app(
+        CDK_OUTDIR=str(tmp_path / "out"),
+        CDK_CONTEXT_JSON=json.dumps(context | {"aws:cdk:bundling-stacks": []}),
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert CloudAssembly(tmp_path / "out").templates == dev.templates
+
+
+def lint(assembly: CloudAssembly, capsys: pytest.CaptureFixture[str]) -> tuple[set[int], str]:
+    """The exit statuses over all stacks, and what was printed."""
+    paths = sorted(assembly.folder.glob("*.template.json"))
+    assert paths
+    return {main(("lint", str(path))) for path in paths}, capsys.readouterr().out
+
+
+def test_our_own_lint_finds_nothing(
+    dev: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """What it says to others holds here too."""
+    for assembly in (dev, prod):
+        statuses, said = lint(assembly, capsys)
+        assert statuses == {0}
+        assert "[" not in said
+        assert "0 findings in 2 Kinesis mappings" in said
+
+
+def test_our_own_lint_looks(synthesized: Synthesized, capsys: pytest.CaptureFixture[str]) -> None:
+    """Batches that cannot fill are a finding."""
+    large = {"standard": {"mapping": {"batch_size": 10_000}}}
+    statuses, said = lint(synthesized(large | {"policy": "stop"}), capsys)
+    assert statuses == {1}
+    assert "[batch-over-6mb]" in said
+
+
+def _findings(folder: Path, build: Any, **context: Any) -> list[tuple[str, str]]:
+    """(rule, severity) of what both packs and the CDK's own rules find."""
+    prepare_node()
+    from aws_cdk import App, Validations
+    from cdk_nag import AwsSolutionsChecks, ServerlessChecks
+
+    from stacks.synth import NO_BUNDLING, file_context
+
+    app = App(
+        context=file_context(),
+        post_cli_context=context | NO_BUNDLING,
+        outdir=str(folder),
+        analytics_reporting=False,
+    )
+    build(app)
+    Validations.of(app).add_plugins(AwsSolutionsChecks(), ServerlessChecks(), _cdks_own())
+    app.synth()
+    return _reported(folder)
+
+
+@cache
+def _cdks_own() -> Any:
+    from aws_cdk import CloudFormationValidatePlugin
+
+    return CloudFormationValidatePlugin()  # takes 6 s
+
+
+def _reported(folder: Path) -> list[tuple[str, str]]:
+    report = folder / "validation-report.json"
+    if not report.exists():
+        return []
+    return [
+        (violation["ruleName"], violation["severity"])
+        for plugin in json.loads(report.read_text("utf-8"))["pluginReports"]
+        for violation in plugin["violations"]
+    ]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [DISTINCT | {"worker": {"image": ECR_IMAGE}}, OTHERWISE],
+    ids=["distinct", "otherwise"],
+)
+def test_nothing_is_found_that_has_no_reason(tmp_path: Path, settings: dict[str, Any]) -> None:
+    from stacks.stage import compose
+    from stacks.synth import ROOT
+
+    found = _findings(
+        tmp_path, lambda app: compose(app, ROOT), stage="test", stages={"test": settings}
+    )
+    assert found == []
+
+
+def test_the_packs_look(tmp_path: Path) -> None:
+    """In an app that acknowledges what ours does, but takes messages over plain HTTP."""
+
+    def build(app: Any) -> None:
+        from aws_cdk import Stack
+        from aws_cdk import aws_sqs as sqs
+
+        from stacks.acknowledged import acknowledge
+
+        sqs.Queue(Stack(app, "careless"), "Queue")
+        acknowledge(app)
+
+    with pytest.raises(RuntimeError, match="AwsSolutions::AwsSolutions-SQS4"):
+        _findings(tmp_path, build)
+    assert "AwsSolutions-SQS4" in {rule for rule, _ in _reported(tmp_path)}
+
+
+def test_every_acknowledgement_names_its_pack_and_a_reason() -> None:
+    from stacks.acknowledged import EVERYWHERE
+
+    for rule, reason in EVERYWHERE.items():
+        assert rule.startswith(("AwsSolutions::AwsSolutions-", "Serverless::Serverless-"))
+        assert reason.endswith(".")
+        assert len(reason.split()) > 8
+
+
+def test_cfn_lint_finds_nothing(distinct: CloudAssembly, otherwise: CloudAssembly) -> None:
+    """Nor in the snippet for those who have no CDK."""
+    made = [path for each in (distinct, otherwise) for path in each.folder.glob("*.template.json")]
+    templates = [str(path) for path in (*made, ROOT / "docs" / "snippet" / "keyed-consumer.yaml")]
+    assert len(templates) >= 3
+    done = subprocess.run(
+        [str(Path(sys.executable).with_name("cfn-lint")), *templates],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout) == (0, "")
+
+
+FOLDER = Path(__file__).parent / "snapshots"
+_ASSET = re.compile(r"\b[0-9a-f]{64}\b")
+DROPPED = ("Metadata",)
+"""Notes of the CDK to itself."""
+
+
+def snapshot(assembly: CloudAssembly) -> str:
+    """One line for each resource and output, sorted, without the hashes of assets: code changes
+    every day."""
+    lines = []
+    for stack, template in assembly.templates.items():
+        for part in ("Resources", "Outputs"):
+            for name, body in template.get(part, {}).items():
+                lines.append(f"{stack} {part[:-1].lower()} {name} {_text(body)}")
+    return "\n".join(sorted(lines)) + "\n"
+
+
+def _text(body: dict[str, Any]) -> str:
+    kept = {key: value for key, value in body.items() if key not in DROPPED}
+    return _ASSET.sub("ASSET", json.dumps(kept, sort_keys=True, separators=(",", ":")))
+
+
+@pytest.mark.parametrize("stage", ["dev", "prod", "distinct", "otherwise"])
+def test_a_stage_is_as_its_snapshot(stage: str, request: pytest.FixtureRequest) -> None:
+    now = snapshot(request.getfixturevalue(stage))
+    path = FOLDER / f"{stage}.txt"
+    if os.environ.get("UPDATE_SNAPSHOTS"):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(now, encoding="utf-8")
+    assert now.splitlines() == path.read_text("utf-8").splitlines()
+
+
+def test_a_change_shows_and_code_does_not(dev: CloudAssembly, prod: CloudAssembly) -> None:
+    assert snapshot(dev) != snapshot(prod)
+    assert not _ASSET.search(snapshot(dev))
+    assert "ASSET" in snapshot(dev)

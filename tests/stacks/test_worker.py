@@ -1,0 +1,254 @@
+"""The long-running consumer: its template, and the alarms and graphs on what it says of itself."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+from collections.abc import Iterable
+from contextlib import redirect_stdout
+from dataclasses import fields, replace
+from typing import Any
+
+import pytest
+
+from shardlane.consumer import EmbeddedMetricStats
+from shardlane.consumer.stats import Counters, Held, ShardStats, Stats
+from shardlane_cli.consume import sink_of
+from shardlane_cli.main import parser
+from shardlane_lab.aws.cloudwatch import embedded_data
+from shardlane_lab.dashboard import Alarm, Metric, Widget, drawn_lines, read_dashboard
+from shardlane_lab.metric import Datum
+from tests.stacks.cloud_assembly import CloudAssembly, recorded
+from tests.stacks.conftest import OTHERWISE, Synthesized
+
+TASK = "AWS::ECS::TaskDefinition"
+STACK = "shardlane-test"
+APPLICATION = f"{STACK}-worker"
+STREAM = "order-events"
+SHARD = ShardStats(
+    shard_id="shardId-000000000000",
+    lag_ms=20.0,
+    behind_ms=0,
+    oldest_sequence_number=None,
+    oldest_key=None,
+    unsettled=0,
+    running=0,
+    waiting=0,
+    checkpoint="TRIM_HORIZON",
+    checkpoint_age_ms=0.0,
+    renewed_ms=100.0,
+)
+WELL = Stats(counters=Counters(), shards=(SHARD,), channel_depth=0, keys_aside=0, held=())
+HELD = Held(shard_id="shardId-000000000000", sequence_number="1", failures=3, since_s=0, reason="")
+
+
+def container(assembly: CloudAssembly) -> dict[str, Any]:
+    (found,) = assembly.one(TASK).properties["ContainerDefinitions"]
+    return dict(found)
+
+
+def command(assembly: CloudAssembly) -> argparse.Namespace:
+    """As the command line understands it."""
+    words = assembly.resolved(container(assembly)["Command"])
+    return parser("consume").parse_args(["consume", *words])
+
+
+def test_there_is_no_worker_unless_asked_for(dev: CloudAssembly, prod: CloudAssembly) -> None:
+    assert dev.of_type(TASK) == prod.of_type(TASK) == []
+
+
+def test_the_command_is_one_that_the_worker_understands(otherwise: CloudAssembly) -> None:
+    given = command(otherwise)
+    outputs = otherwise.resolved(otherwise.outputs)
+    assert given.stream == outputs["StreamName"]
+    assert given.handler == "orders:handle"
+    assert given.source == f"efo:{outputs['Boto3EfoConsumerName']}"
+    assert (given.workers, given.by_key, given.start) == (24, True, "horizon")
+    assert given.leases == f"dynamodb:{outputs['LeaseTableName']}"
+    assert (given.on_failure, given.consumer) == ("drop", APPLICATION)
+    assert given.metrics is True
+
+
+def test_it_drains_before_it_is_killed(otherwise: CloudAssembly) -> None:
+    deployed = container(otherwise)
+    assert deployed["StopTimeout"] == 90
+    assert command(otherwise).drain <= deployed["StopTimeout"] - 15
+
+
+def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
+    group = otherwise.one("AWS::EC2::SecurityGroup").properties
+    assert "SecurityGroupIngress" not in group
+    (outwards,) = group["SecurityGroupEgress"]
+    assert (outwards["FromPort"], outwards["ToPort"], outwards["IpProtocol"]) == (443, 443, "tcp")
+    assert otherwise.of_type("AWS::EC2::NatGateway") == []
+
+
+def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesized) -> None:
+    """Synthesis stages the files and builds nothing: no Docker runs here."""
+    built = synthesized({"worker": {"image": "built"}})
+    assert container(built)["Image"]
+    (image,) = json.loads((built.folder / f"{STACK}.assets.json").read_text("utf-8"))[
+        "dockerImages"
+    ].values()
+    assert image["source"]["platform"] == "linux/arm64", "not that of the machine that deploys"
+    staged = [path for path in built.folder.glob("asset.*") if (path / "deploy").is_dir()]
+    assert len(staged) == 1
+    assert (staged[0] / "deploy" / "Dockerfile").is_file()
+    assert (staged[0] / "layers/shardlane/python/shardlane/__init__.py").is_file()
+    assert not (staged[0] / "tests").exists()
+    assert not (staged[0] / ".git").exists()
+    given = command(built)
+    lot = built.resolved(built.outputs["ParkingTableName"])
+    assert (given.on_failure, given.parking_table, given.source) == ("park", lot, "polling")
+
+
+START_MS = 1_780_000_020_000.0
+BEFORE_MIN, MINUTES = 6, 16
+HALF_DAY_MS = 12 * 3_600_000
+
+
+def shard(**fields: float) -> Stats:
+    return replace(WELL, shards=(replace(SHARD, **fields),))  # type: ignore[arg-type]
+
+
+ILL: dict[str, tuple[Stats | None, int]] = {
+    "silent": (None, 5),
+    "late": (shard(lag_ms=60_001), 3),
+    "losing": (shard(lag_ms=HALF_DAY_MS + 1), 3),
+    "gaps": (replace(WELL, counters=Counters(gaps=1)), 1),
+    "checkpoint-age": (shard(checkpoint_age_ms=300_001), 3),
+    "held-up": (replace(WELL, held=(HELD,)), 3),
+}
+"""Alarm → what a worker says from the fault on (``None``: nothing), and after how many minutes."""
+
+
+@pytest.fixture(scope="module")
+def alarms(otherwise: CloudAssembly) -> dict[str, Alarm]:
+    prefix = f"{STACK}-worker-"
+    found = read_dashboard(otherwise.folder).alarms
+    return {each.name.removeprefix(prefix): each for each in found if each.name.startswith(prefix)}
+
+
+def told(ill: Stats | None) -> list[Datum]:
+    """A line a minute: well at first, then ill."""
+    lines: list[str] = []
+    sink = EmbeddedMetricStats(STREAM, APPLICATION, write=lines.append)
+    for minute in range(MINUTES):
+        stats = WELL if minute < BEFORE_MIN else ill
+        if stats is not None:
+            sink.take(stats, START_MS + minute * 60_000 + 100)
+    return [datum for line in lines for datum in embedded_data(line)]
+
+
+def test_there_is_one_alarm_for_each_fault(alarms: dict[str, Alarm]) -> None:
+    assert set(alarms) == set(ILL)
+
+
+def test_no_worker_no_alarm(dev: CloudAssembly) -> None:
+    names = [each.properties["AlarmName"] for each in dev.of_type("AWS::CloudWatch::Alarm")]
+    assert not [name for name in names if name.endswith(("-silent", "-held-up", "-gaps"))]
+
+
+@pytest.mark.parametrize("what", sorted(ILL))
+def test_it_goes_off_and_not_before(what: str, alarms: dict[str, Alarm]) -> None:
+    ill, after_min = ILL[what]
+    states = alarms[what].history(recorded(told(ill), START_MS, MINUTES))
+    assert states.index("ALARM") == BEFORE_MIN + after_min - 1
+
+
+@pytest.mark.parametrize("what", sorted(ILL))
+def test_a_worker_that_is_well_raises_nothing(what: str, alarms: dict[str, Alarm]) -> None:
+    states = alarms[what].history(recorded(told(WELL), START_MS, MINUTES))
+    assert "ALARM" not in states
+    assert states[-1] == "OK"
+
+
+NOT_SHOWN = {"BytesRead", "LeasesTaken", "Checkpoints"}
+BUSY = Stats(
+    counters=Counters(**{each.name: 7 for each in fields(Counters)}),
+    shards=(replace(SHARD, behind_ms=1, unsettled=1, checkpoint_age_ms=1.0),),
+    channel_depth=1,
+    keys_aside=1,
+    held=(HELD,),
+)
+"""Nothing of it is 0."""
+
+
+def written(assembly: CloudAssembly, *reports: Stats) -> list[Datum]:
+    """What CloudWatch gets of a process with the deployed command, a report a minute."""
+    sink = sink_of(command(assembly))
+    assert sink is not None
+    with redirect_stdout(io.StringIO()) as log:
+        for minute, stats in enumerate(reports):
+            sink.take(stats, START_MS + minute * 60_000)
+    return [datum for line in log.getvalue().splitlines() for datum in embedded_data(line)]
+
+
+def widgets_of(assembly: CloudAssembly) -> tuple[Widget, ...]:
+    return read_dashboard(assembly.folder).widgets
+
+
+@pytest.fixture(scope="module")
+def without(synthesized: Synthesized) -> tuple[Widget, ...]:
+    """The dashboard of the same stage without a worker."""
+    return widgets_of(synthesized(OTHERWISE | {"worker": {}}))
+
+
+@pytest.fixture(scope="module")
+def row(otherwise: CloudAssembly, without: tuple[Widget, ...]) -> tuple[Widget, ...]:
+    """What the worker adds."""
+    return tuple(each for each in widgets_of(otherwise) if each not in without)
+
+
+def graphs(row: Iterable[Widget]) -> list[Widget]:
+    return [each for each in row if each.kind == "metric"]
+
+
+def metrics(row: Iterable[Widget]) -> list[Metric]:
+    found = [line.metric for graph in graphs(row) for line in graph.lines]
+    assert None not in found
+    return [each for each in found if each]
+
+
+def test_the_row_is_the_last_and_changes_nothing_above_it(
+    otherwise: CloudAssembly, row: tuple[Widget, ...], without: tuple[Widget, ...]
+) -> None:
+    assert widgets_of(otherwise) == (*without, *row)
+    assert row[0].kind == "text"
+    assert len(graphs(row)) == len(row) - 1
+    assert min(each.y for each in row) > max(each.y for each in without)
+
+
+def test_every_line_is_of_a_metric_that_the_deployed_command_writes(
+    otherwise: CloudAssembly, row: tuple[Widget, ...]
+) -> None:
+    known = {(each.namespace, each.name, each.dimensions) for each in written(otherwise, WELL)}
+    shown = {(each.namespace, each.name, each.dimensions) for each in metrics(row)}
+    assert shown - known == set()
+    assert {name for _, name, _ in known - shown} == NOT_SHOWN
+
+
+def test_what_is_counted_since_the_line_before_is_added_up_and_nothing_else(
+    otherwise: CloudAssembly, row: tuple[Widget, ...]
+) -> None:
+    """Of two equal reports the second has counted nothing."""
+    data = written(otherwise, BUSY, BUSY)
+    assert all(each.value for each in data if each.at_ms == START_MS)
+    counted = {each.name for each in data if each.value == 0}
+    assert {each.name for each in metrics(row) if each.stat == "Sum"} == counted - NOT_SHOWN
+
+
+def test_every_line_has_data_and_the_shards_show_who_has_none(
+    otherwise: CloudAssembly, row: tuple[Widget, ...]
+) -> None:
+    data = [*written(otherwise, BUSY), *written(otherwise, replace(WELL, shards=()))]
+    metrics = recorded(data, START_MS, 1)
+    drawn = [each for graph in graphs(row) for each in drawn_lines(graph, metrics)]
+    assert [line.label for line, values in drawn if not values] == []
+    owned = {
+        line.metric.stat: values[0]
+        for line, values in drawn
+        if line.metric and line.metric.name == "OwnedShards"
+    }
+    assert owned == {"Maximum": 1, "Minimum": 0}
