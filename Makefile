@@ -45,6 +45,7 @@ check: setup ## Format, lint, types, import directions, code shape, docs
 	@$(BIN)/mypy
 	@$(BIN)/python tools/import_directions.py
 	@$(BIN)/python tools/code_shape.py
+	@$(BIN)/python tools/surface.py check tools/released/1c19683.txt
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 
 format: setup ## Format the code and fix what the linter can fix

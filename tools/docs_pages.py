@@ -22,4 +22,5 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
+    markdown = markdown.replace("../CONTRIBUTING.md", "contributing.md")
     return re.sub(r"^(```\w+) \w+$", r"\1", markdown, flags=re.MULTILINE)

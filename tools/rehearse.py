@@ -1,6 +1,6 @@
 """Deploys both stages with the real CDK command line, changes settings and destroys the stages:
-against an emulator of AWS on this machine, in some minutes. ``docs/lab/deploying.md`` says what only an
-account can show.
+against an emulator of AWS on this machine, in some minutes. ``docs/lab/deploying.md`` says what
+only an account can show.
 
 The emulator is ministack, which speaks CloudFormation; ``uv`` fetches it, ``npx`` the command line.
 """

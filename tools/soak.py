@@ -61,7 +61,10 @@ def properties(examples: int, seed: int) -> Run:
 
 
 def histories(seeds: int, first: int) -> Run:
-    return Run(["-m", "tests.shardlane.consumer.sim.soak", "--first", str(first), "--seeds", str(seeds)], {})
+    return Run(
+        ["-m", "tests.shardlane.consumer.sim.soak", "--first", str(first), "--seeds", str(seeds)],
+        {},
+    )
 
 
 def batches(seeds: int, first: int) -> Run:

@@ -1,6 +1,7 @@
 """The alarms of a consumer, of a stream and of the long-running consumer, and whom they tell.
 
-Each description says what happened and what it means; ``docs/operations/runbooks.md`` says what to do.
+Each description says what happened and what it means; ``docs/operations/runbooks.md`` says what to
+do.
 """
 
 from __future__ import annotations

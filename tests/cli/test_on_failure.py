@@ -29,8 +29,8 @@ from shardlane_cli.on_failure import (
     why_not_whole,
 )
 from tests.cli.made import STREAM_ARN
-from tests.support.entries import entry, sequence
 from tests.shardlane.parking.table_fixtures import credentials
+from tests.support.entries import entry, sequence
 
 __all__ = ["credentials"]
 

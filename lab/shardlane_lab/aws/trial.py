@@ -16,8 +16,9 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal, TypeVar
 
-from shardlane.parking.lot import ParkingLot, parked_lots, without_tables
+from shardlane.parking.lot import ParkingLot
 from shardlane.parking.redrive import redrive_event
+from shardlane.testing import parked_lots, without_tables
 from shardlane_lab.aws.batches import handled_count
 from shardlane_lab.aws.functions import DurationOf, Handler, InProcessFunction
 from shardlane_lab.aws.mapping import (

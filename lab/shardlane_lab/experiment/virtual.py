@@ -15,10 +15,11 @@ from random import Random
 from typing import Any
 
 from shardlane import FailurePolicy, Record
-from shardlane.batch import Batch, EventRecords
+from shardlane.batch import Batch
 from shardlane.clock import deadline_of
 from shardlane.consumer import Source, Tuning
-from shardlane.consumer.subscription import Environment
+from shardlane.consumer.config import Environment
+from shardlane.event import EventRecords
 from shardlane.policy import Policies
 from shardlane.telemetry import BatchMetrics
 from shardlane.workers import run_on_loop

@@ -5,7 +5,8 @@ language that is only shown (``text``, ``json``, ``toml``, ``python`` …):
 
 - ``run``: executed as it stands;
 - ``short``: executed with its seconds replaced, since it measures for minutes or serves until it
-  is stopped. The lab runs in virtual time then: ``make demo`` and ``tests/lab/cli`` do it in real time;
+  is stopped. The lab runs in virtual time then: ``make demo`` and ``tests/lab/cli`` do it in real
+  time;
 - ``aws``: needs an account; what it would deploy is synthesized instead;
 - ``serve``: on a page that is one story, for a second terminal: it runs beside the blocks that
   follow it.

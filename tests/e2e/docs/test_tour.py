@@ -1,5 +1,5 @@
-"""docs/development/architecture.md lists the functions that a record runs through: they are those, in that
-order, and in few files."""
+"""docs/development/architecture.md lists the functions that a record runs through: they are those,
+in that order, and in few files."""
 
 from __future__ import annotations
 

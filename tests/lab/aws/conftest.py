@@ -8,8 +8,8 @@ import pytest
 
 from shardlane_lab.aws.services import LocalAws
 from shardlane_lab.pytest_plugin import kinesis_mapping
-from tests.lab.kinesis.contract.conftest import threads
 from tests.lab.aws.sandbox_handlers import SandboxedHandler
+from tests.lab.kinesis.contract.conftest import threads
 
 __all__ = ["kinesis_mapping", "threads"]
 

@@ -1,5 +1,5 @@
-"""``docs/lab/local-kinesis.md`` says what the code says: every limit, delay and fault with its value,
-and every operation that is missing."""
+"""``docs/lab/local-kinesis.md`` says what the code says: every limit, delay and fault with its
+value, and every operation that is missing."""
 
 from __future__ import annotations
 

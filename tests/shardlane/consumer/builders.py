@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from shardlane.consumer.channel import Bounds, Channel, HeldRecord, KeyOf, Reading
+from shardlane.consumer.channel import Channel, HeldRecord, KeyOf, Reading
+from shardlane.consumer.config import Bounds
 
 
 def raw(number: int, key: str = "k", data: bytes = b"x", arrival_s: float = 1.0) -> dict[str, Any]:

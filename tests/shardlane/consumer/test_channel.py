@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane.aggregate import MAGIC
-from shardlane.consumer.channel import Bounds, Channel, HeldRecord, Reading
+from shardlane.consumer.channel import Channel, HeldRecord, Reading
+from shardlane.consumer.config import Bounds
 from shardlane.errors import SettingsError
 from tests.shardlane.consumer.builders import Timed, number, raw, reading
 

@@ -18,8 +18,8 @@ from shardlane.errors import StoreUnavailable
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import key_hash
 from tests.shardlane.flows.turns import Actor, Turns
-from tests.support.entries import FIRST, Context, entry
 from tests.shardlane.parking.hooked_store import hooked
+from tests.support.entries import FIRST, Context, entry
 
 CONSUMER = "billing"
 TIMEOUT_MS = 1_000

@@ -9,14 +9,16 @@ from typing import Any
 import pytest
 
 from shardlane import policy, processor, workers
-from shardlane.batch import Batch, EventRecords, FailingKeys, Settlement
+from shardlane.batch import Batch
 from shardlane.errors import StoreUnavailable
+from shardlane.event import EventRecords
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.redrive import Redrive
 from shardlane.parking.stores import MemoryParkingStore, ParkedKey
 from shardlane.policy import Action, Verdict
 from shardlane.processor import KeyedBatchProcessor
 from shardlane.schedule import Schedule
+from shardlane.settlement import FailingKeys, Settlement
 from tests.shardlane.histories.sandbox import Killed
 
 Bug = Callable[[pytest.MonkeyPatch], None]

@@ -1,5 +1,5 @@
-"""``python -m tests.shardlane.histories.compare``: the same histories through our processor and through
-Powertools' ``BatchProcessor``, as the table of docs/benchmarks/failure-handling.md."""
+"""``python -m tests.shardlane.histories.compare``: the same histories through our processor and
+through Powertools' ``BatchProcessor``, as the table of docs/benchmarks/failure-handling.md."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def table_in(page: str) -> list[list[str]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.shardlane.histories.compare", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.shardlane.histories.compare", description=__doc__
+    )
     parser.add_argument("--seeds", type=int, default=SEEDS, help="how many histories")
     parser.add_argument("--write", action="store_true", help=f"put the table into {PAGE.name}")
     given = parser.parse_args()

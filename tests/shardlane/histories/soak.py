@@ -1,5 +1,5 @@
-"""``python -m tests.shardlane.histories.soak``: many histories of keyed batches and of redrives under fire,
-on all cores, until one breaks the contract."""
+"""``python -m tests.shardlane.histories.soak``: many histories of keyed batches and of redrives
+under fire, on all cores, until one breaks the contract."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ def first_breaking(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.shardlane.histories.soak", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.shardlane.histories.soak", description=__doc__
+    )
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=2_000, help="histories of batches")
     parser.add_argument("--redrives", type=int, default=500, help="histories of redrives")

@@ -7,7 +7,15 @@ import logging
 
 import pytest
 
-from tests.shardlane.histories.compare import COMMAND, CONTESTANTS, HEADINGS, PAGE, row, table, table_in
+from tests.shardlane.histories.compare import (
+    COMMAND,
+    CONTESTANTS,
+    HEADINGS,
+    PAGE,
+    row,
+    table,
+    table_in,
+)
 from tests.shardlane.histories.history import drawn
 
 SEEDS = range(15)

@@ -22,7 +22,6 @@ from shardlane.parking.dynamodb_store import (
 )
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.stores import Parked, StoredPayload
-from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
 from tests.shardlane.parking.lots import (
     ALICE,
     BUCKET,
@@ -32,6 +31,7 @@ from tests.shardlane.parking.lots import (
     parked,
     parked_key,
 )
+from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
 from tests.support.stepped_clock import SteppedClock
 
 LARGE = b"x" * (MOST_ITEM_PAYLOAD_BYTES + 1)

@@ -11,7 +11,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
 from shardlane import processor
-from shardlane.batch import Batch, FailingKeys, Settlement
+from shardlane.batch import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.parking import lot
 from shardlane.parking import redrive as redriving
@@ -20,6 +20,7 @@ from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.redrive import Redrive
 from shardlane.parking.stores import First, MemoryParkingStore, Tries
 from shardlane.policy import Action, Policies, Verdict
+from shardlane.settlement import FailingKeys, Settlement
 from tests.shardlane.parking import test_dynamodb_parking as on_dynamodb
 from tests.shardlane.parking import test_lot as on_the_lot
 from tests.shardlane.parking import test_processor_parking as in_the_processor

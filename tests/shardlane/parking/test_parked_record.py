@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane import ParkingLot, Record, SettingsError
-from shardlane.batch import EventRecords
+from shardlane.event import EventRecords
 from shardlane.parking.stores import (
     UNKNOWN,
     MemoryParkingStore,

@@ -24,15 +24,16 @@ from shardlane import (
     Record,
     SettingsError,
 )
-from shardlane.batch import Batch, EventRecords
+from shardlane.batch import Batch
 from shardlane.clock import Deadline
+from shardlane.event import EventRecords
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
 from shardlane.policy import Policies
-from tests.support.entries import FIRST, Context, entry, event_of, reported
 from tests.shardlane.parking.hooked_store import Outage, hooked
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
+from tests.support.entries import FIRST, Context, entry, event_of, reported
 from tests.support.stepped_clock import SteppedClock
 
 AT_ONCE = Backoff(first_ms=0, most_ms=0)

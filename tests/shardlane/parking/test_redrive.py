@@ -17,13 +17,13 @@ from aws_lambda_powertools.utilities.batch import (
 
 from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Park, ParkingLot, Record
 from shardlane.errors import ParkingError, RedriveRefused
-from shardlane.parking.lot import parked_lots, without_tables
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, Parked, key_hash
-from tests.support.entries import Context, entry, sequence
-from tests.support.packed import packed
+from shardlane.testing import parked_lots, without_tables
 from tests.shardlane.parking.hooked_store import Outage, hooked
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
+from tests.support.entries import Context, entry, sequence
+from tests.support.packed import packed
 from tests.support.stepped_clock import SteppedClock
 
 TIMEOUT_MS = 30_000

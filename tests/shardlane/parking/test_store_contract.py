@@ -16,7 +16,6 @@ from shardlane.parking.stores import (
     Tries,
     key_hash,
 )
-from tests.support.entries import SHARD, sequence
 from tests.shardlane.parking.lots import (
     ALICE,
     CONSUMER,
@@ -24,6 +23,7 @@ from tests.shardlane.parking.lots import (
     parked,
     parked_key,
 )
+from tests.support.entries import SHARD, sequence
 
 ME_OWNS = {
     "TableName": LEASES,

@@ -9,18 +9,18 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from shardlane.environment import failure_policy as failure_policy
     from shardlane.errors import BadEvent as BadEvent
     from shardlane.errors import BadRecord as BadRecord
     from shardlane.errors import ParkingError as ParkingError
     from shardlane.errors import SettingsError as SettingsError
     from shardlane.errors import ShardlaneError as ShardlaneError
+    from shardlane.outage import Outage as Outage
     from shardlane.parking.lot import ParkingLot as ParkingLot
     from shardlane.policy import Backoff as Backoff
     from shardlane.policy import Drop as Drop
     from shardlane.policy import FailurePolicy as FailurePolicy
-    from shardlane.policy import Outage as Outage
     from shardlane.policy import Park as Park
-    from shardlane.policy import failure_policy as failure_policy
     from shardlane.processor import KeyedBatchProcessor as KeyedBatchProcessor
     from shardlane.record import Record as Record
 
@@ -32,7 +32,9 @@ __version__ = "0.1.0"
 _HOMES = {
     "errors": ("BadEvent", "BadRecord", "ParkingError", "SettingsError", "ShardlaneError"),
     "parking.lot": ("ParkingLot",),
-    "policy": ("Backoff", "Drop", "FailurePolicy", "Outage", "Park", "failure_policy"),
+    "environment": ("failure_policy",),
+    "outage": ("Outage",),
+    "policy": ("Backoff", "Drop", "FailurePolicy", "Park"),
     "processor": ("KeyedBatchProcessor",),
     "record": ("Record",),
 }

@@ -9,117 +9,24 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, assert_never
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from shardlane.clock import Clock, Deadline
-from shardlane.errors import BadEvent, BadRecord, HandlerTimeout, ParkingError
-from shardlane.policy import Action, Drop, Policies, Verdict, reason_of
-from shardlane.record import OURS, RawRecord, Record, own_key
+from shardlane.errors import HandlerTimeout, ParkingError
+from shardlane.event import EventRecords
+from shardlane.policy import Action, Policies, Verdict, reason_of
+from shardlane.record import Record
 from shardlane.schedule import Schedule
+from shardlane.settlement import FailingKeys, Settlement
 
 if TYPE_CHECKING:
-    from shardlane.parking.lot import OpenLot, Settled
+    from shardlane.parking.lot import OpenLot
 
-AGGREGATE_BASE64: Final = "84maw"
-"""How the base64 of every payload that may be an aggregate starts: 30 of the 32 bits of its magic
-number. Only then the module that unpacks aggregates is needed."""
 MOST_FAILURES_SHOWN = 5
 """A batch may hold 10,000 records that all fail for one reason; a few show it."""
 FAIR_SHARE = 0.5
 """A handler that had less than this share of the invocation's time is delivered again, where it
 runs first and has all of it: it may have started just before the margin, and is not to blame."""
-
-
-def most_failing_keys(keys: int) -> float:
-    """How many of so many keys may fail before it looks like an outage."""
-    return max(5, 0.3 * keys)
-
-
-class FailingKeys:
-    """Counts the keys of one invocation that failed for good: an outage is not poison."""
-
-    def __init__(self, keys: Sequence[str], most: int | None) -> None:
-        """``most``: how many may fail; default a share of all."""
-        self._keys = keys
-        self._most: float | None = most
-        self._failing: set[str] = set()
-
-    def admits(self, key: str) -> bool:
-        """Whether one more key may be given up on."""
-        if self._most is None:
-            self._most = most_failing_keys(len(set(self._keys)))
-        self._failing.add(key)
-        return len(self._failing) <= self._most
-
-
-@dataclass(eq=False, slots=True)
-class Settlement:
-    """What is decided around a handler call: whether it is made, and what its failure means.
-
-    There is one for each batch, or for each subscription; several threads may use it.
-    """
-
-    policies: Policies
-    lot: OpenLot | None
-    admits: Callable[[str], bool]
-    """Whether one more key may be given up on, or so many fail that it looks like an outage."""
-    draw: Callable[[], float]
-    """Random in [0, 1)."""
-    parked_keys: set[str] = field(default_factory=set)
-    """Their records are parked, not handled."""
-    _lock: threading.Lock = field(default_factory=threading.Lock)
-
-    def start(self, records: Sequence[Record]) -> Settled:
-        """Parks records of a parked key behind one another. Says which are in the lot now, and
-        whether the key was released meanwhile, so that the others are to be handled.
-
-        Asks the store, and raises its ``ParkingError``.
-        """
-        assert self.lot is not None  # only a policy with a lot parks keys
-        settled = self.lot.park_behind(records)
-        if settled.lifted:
-            self.parked_keys.discard(records[0].order_key)
-        return settled
-
-    def finish(
-        self, record: Record, error: Exception, attempts: int, *, last: bool = False
-    ) -> Verdict:
-        """What becomes of a record after its ``attempts``-th failed attempt; with ``last`` there
-        is no time for another one. After ``PARK`` and ``DROP`` it is settled.
-
-        Asks the store to park a record, and raises its ``ParkingError``.
-        """
-        with self._lock:
-            verdict = self.policies.judge(error, attempts, self.draw(), last=last)
-            if verdict.action in (Action.PARK, Action.DROP) and not isinstance(error, Drop):
-                verdict = self._unless_too_many_fail(record.order_key, verdict)
-        return self._park(record, verdict, attempts) if verdict.action is Action.PARK else verdict
-
-    def _unless_too_many_fail(self, key: str, verdict: Verdict) -> Verdict:
-        lot = self.policies.lot
-        is_full = lot is not None and len(self.parked_keys) >= lot.max_parked_keys
-        if self.admits(key) and not (is_full and verdict.action is Action.PARK):
-            return verdict
-        return Verdict(
-            Action.STOP, f"many keys fail, so it stays: {verdict.reason}", too_many_fail=True
-        )
-
-    def _park(self, record: Record, verdict: Verdict, attempts: int) -> Verdict:
-        # Here, not at the top: most functions never park.
-        from shardlane.parking.stores import First
-
-        assert self.lot is not None  # a policy that parks has a lot
-        # Before the store is asked: whatever it answers, and if it does not, the key may be parked
-        # now, and a later record of it must not overtake this one.
-        self.parked_keys.add(record.order_key)
-        if self.lot.park_first(record, verdict.reason, attempts) is not First.KEY_IS_PARKED:
-            return verdict
-        settled = self.lot.park_behind([record], verdict.reason, attempts)
-        if settled.indexes:
-            return verdict
-        self.parked_keys.discard(record.order_key)  # it came and went: the handler may try again
-        return Verdict(Action.RETRY, verdict.reason)
 
 
 class Failure(NamedTuple):
@@ -362,80 +269,3 @@ class Batch:
 
 def _cannot_park(error: ParkingError) -> Verdict:
     return Verdict(Action.STOP, f"cannot park: {reason_of(error)}")
-
-
-class EventRecords:
-    """A Lambda event's records by position, in the event's order.
-
-    An aggregated record is replaced by the records in it, each with the outer sequence number.
-    A ``Record`` is made when it is asked for and not kept: a batch may hold 10,000, and making
-    all of them first costs more than the rest of the processing.
-    """
-
-    __slots__ = ("_sources", "keys", "sequence_numbers")
-
-    def __init__(self, entries: Sequence[RawRecord]) -> None:
-        """Raises ``BadEvent`` for an entry without a sequence number: nothing could be reported
-        for it. A record with any other damage stays in and fails when its data is read."""
-        self.keys: list[str] = []
-        """The order key of each position."""
-        self.sequence_numbers: list[str] = []
-        """The outer number of each position."""
-        self._sources: list[RawRecord | Record] = []
-        for index, entry in enumerate(entries):
-            try:
-                kinesis = entry["kinesis"]
-                sequence_number = kinesis["sequenceNumber"]
-                key = kinesis.get("partitionKey")
-                data = kinesis.get("data")
-            except (KeyError, TypeError, AttributeError):
-                _refuse(index, entry)
-            if type(sequence_number) is not str or not sequence_number.isdecimal():
-                _refuse(index, entry)
-            self.keys.append(key if type(key) is str else own_key(sequence_number))
-            self.sequence_numbers.append(sequence_number)
-            self._sources.append(entry)
-            if type(data) is str and data.startswith(AGGREGATE_BASE64) and _is_whole(entry):
-                self._unpack_last()
-
-    def record(self, position: int) -> Record:
-        source = self._sources[position]
-        if type(source) is Record:
-            return source
-        return Record.from_event(source)
-
-    def _unpack_last(self) -> None:
-        from shardlane.aggregate import unpack
-
-        outer = self.record(len(self.keys) - 1)
-        try:
-            inner = unpack(outer.data)
-        except BadRecord:
-            return  # not base64: fails alone, with this reason, when its data is read
-        if inner is None:
-            return
-        for column in (self.keys, self.sequence_numbers, self._sources):
-            column.pop()
-        for sub_sequence_number, each in enumerate(inner):
-            self.keys.append(each.partition_key)
-            self.sequence_numbers.append(outer.sequence_number)
-            self._sources.append(outer.inner(sub_sequence_number, each.partition_key, each.data))
-
-
-def _is_whole(entry: RawRecord) -> bool:
-    """Whether it is as a mapping delivers it. What comes back from the parking lot was unpacked
-    before it was parked; what a mapping gave up, and is sent once more, was not."""
-    ours = entry.get(OURS)
-    return not isinstance(ours, dict) or not (ours.keys() & {"redrive", "sub_sequence_number"})
-
-
-def _refuse(index: int, entry: Any) -> NoReturn:
-    source = entry.get("eventSource") if isinstance(entry, dict) else None
-    if source is not None and source != "aws:kinesis":
-        raise BadEvent(
-            f"Records[{index}] comes from {source!r}; only 'aws:kinesis' is handled here"
-        )
-    raise BadEvent(
-        f"Records[{index}] has no kinesis.sequenceNumber of decimal digits; "
-        "is this the event of a Kinesis event source mapping?"
-    )

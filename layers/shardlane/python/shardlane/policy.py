@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from shardlane.errors import SettingsError, is_passing
+from shardlane.errors import SettingsError
+from shardlane.outage import Outage, is_outage
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
@@ -64,38 +64,6 @@ class Drop(Outcome):
 
 class Park(Outcome):
     """The record is to be parked now, and its key with it. Without a parking lot it fails."""
-
-
-class Outage(Exception):
-    """Something that the handler needs is away, and the record is not to blame.
-
-    As a key of ``on_failure`` it stands for time-outs and broken connections as well (classes named
-    as in ``_AWAY``, of Python or of any library), and for AWS's throttling and internal errors.
-    """
-
-
-_AWAY = {
-    "ConnectionError",
-    "ConnectionTimeout",
-    "HTTPClientError",
-    "NetworkError",
-    "OperationalError",
-    "RemoteProtocolError",
-    "Timeout",
-    "TimeoutError",
-    "TimeoutException",
-    "gaierror",
-}
-"""botocore, requests, httpx, redis, psycopg, SQLAlchemy and others call them so, and few of theirs
-are Python's own. Not ``TransportError``: OpenSearch's is also the root of what it says of a bad
-document."""
-
-
-def is_outage(error: Exception) -> bool:
-    if not _AWAY.isdisjoint(each.__name__ for each in type(error).__mro__):
-        return True
-    aws = sys.modules.get("botocore.exceptions")  # if nobody has imported it, it is none of theirs
-    return aws is not None and isinstance(error, aws.ClientError) and is_passing(error.response)
 
 
 MOST_REASON_CHARACTERS = 300
@@ -170,30 +138,6 @@ class FailurePolicy:
 
 OnFailure = FailurePolicy | Mapping[type[Exception], FailurePolicy]
 """One policy, or one for each exception class, of which ``Exception`` is the default."""
-
-
-def failure_policy(environ: Mapping[str, str]) -> OnFailure:
-    """What ``FAILURE_POLICY`` says, with the parking lot of ``PARKING_TABLE`` and
-    ``PARKING_CONSUMER``: the variables that the CDK construct ``KeyedConsumer`` sets, so that a
-    policy is changed where the mapping is declared.
-
-    Raises ``SettingsError`` naming the variable and what is allowed.
-    """
-    policy = environ.get("FAILURE_POLICY")
-    if policy in ("stop", "drop"):
-        return FailurePolicy.stop() if policy == "stop" else FailurePolicy.drop()
-    if policy != "park":
-        said = "not set" if policy is None else repr(policy)
-        raise SettingsError(f"FAILURE_POLICY is {said}; allowed: stop, park, drop")
-    # Not at the top: only a function whose policy parks pays for it.
-    from shardlane.parking.lot import lot_of
-
-    lot = lot_of(environ)
-    if lot is None:
-        raise SettingsError(
-            "PARKING_TABLE and PARKING_CONSUMER are not both set, and FAILURE_POLICY is park"
-        )
-    return park_unless_outage(lot)
 
 
 def park_unless_outage(lot: ParkingLot, attempts: int = 3) -> OnFailure:

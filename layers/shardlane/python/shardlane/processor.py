@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
-from shardlane.batch import Batch, BatchOutcome, EventRecords
+from shardlane.batch import Batch, BatchOutcome
 from shardlane.clock import Clock, Deadline, SystemClock, deadline_of, remaining_ms
 from shardlane.errors import SettingsError, ShardlaneError, StoreUnavailable
+from shardlane.event import EventRecords
 from shardlane.policy import FailurePolicy, OnFailure, Policies, reason_of
 from shardlane.powertools import Processed
 from shardlane.record import OURS, RawRecord, Record, is_of_whole_record, value_of
@@ -124,7 +125,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         the lot's consumer as its dimension: a lot that nobody looks at is a loss in slow motion."""
         if self._policies.lot is None and "PARKING_TABLE" in os.environ:
             # A policy that parks no longer: what is still parked must not be overtaken.
-            from shardlane.parking.lot import lot_of
+            from shardlane.environment import lot_of
 
             self._policies.lot = lot_of(os.environ)
         lot = self._policies.lot

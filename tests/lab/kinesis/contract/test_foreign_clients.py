@@ -1,7 +1,8 @@
 """Clients that nobody here wrote, unchanged, against the local Kinesis over HTTP: the AWS SDK for
 JavaScript, the AWS CLI, async-kinesis and lifion-kinesis.
 
-``make setup`` installs them (``tests/lab/kinesis/contract/js/package.json``, ``requirements-clients.txt``).
+``make setup`` installs them (``tests/lab/kinesis/contract/js/package.json``,
+``requirements-clients.txt``).
 """
 
 from __future__ import annotations

@@ -10,7 +10,11 @@ from datetime import datetime
 import pytest
 
 from tests.shardlane.consumer.processes.conftest import StartConsumer
-from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess, Handled, first_handlings
+from tests.shardlane.consumer.processes.consumer_process import (
+    ConsumerProcess,
+    Handled,
+    first_handlings,
+)
 from tests.shardlane.consumer.processes.local_services import LocalServices
 from tests.shardlane.consumer.processes.steady_producer import SteadyProducer
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from shardlane.batch import Settlement
 from shardlane.consumer import (
     fan_out as fan_out_reader,
 )
@@ -34,12 +33,14 @@ from shardlane.consumer.leases import (
     LeaseAges,
     MemoryLeaseTable,
 )
-from shardlane.consumer.polling import Pace, StartingPosition
+from shardlane.consumer.polling import Pace
+from shardlane.consumer.reader import StartingPosition
 from shardlane.consumer.stream import ShardSync
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import LostOwnership
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
+from shardlane.settlement import Settlement
 from shardlane_lab.virtual_time import wall_ms
 
 Bug = Callable[[pytest.MonkeyPatch], None]

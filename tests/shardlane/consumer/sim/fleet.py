@@ -11,13 +11,14 @@ from random import Random
 
 from shardlane import Backoff, Drop, FailurePolicy, Record
 from shardlane.consumer import failures as _failures
-from shardlane.consumer.channel import Bounds, HeldRecord
+from shardlane.consumer.channel import HeldRecord
+from shardlane.consumer.config import Bounds, Environment, Tuning
 from shardlane.consumer.errors import ConsumerError
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.leases import MemoryLeaseTable
+from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult
 from shardlane.consumer.stream import Position
-from shardlane.consumer.subscription import Environment, Subscription, Tuning
+from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import WorkerPlan, by_key, workers
 from shardlane.errors import StoreUnavailable
 from shardlane_lab.kinesis.model import Kinesis

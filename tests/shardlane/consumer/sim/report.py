@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.support.shrink import shrunk
 from tests.shardlane.consumer.sim.history import History
 from tests.shardlane.consumer.sim.world import play
+from tests.support.shrink import shrunk
 
 
 def breach_of(history: History) -> str | None:

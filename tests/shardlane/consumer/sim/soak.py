@@ -1,4 +1,5 @@
-"""``python -m tests.shardlane.consumer.sim.soak``: many histories, on all cores, until one breaks the contract."""
+"""``python -m tests.shardlane.consumer.sim.soak``: many histories, on all cores, until one breaks
+the contract."""
 
 from __future__ import annotations
 
@@ -7,10 +8,10 @@ import logging
 import os
 import sys
 
-from tests.shardlane.histories.soak import first_breaking
 from tests.shardlane.consumer.sim.history import drawn
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.world import play
+from tests.shardlane.histories.soak import first_breaking
 
 
 def breaks(seed: int) -> bool:
@@ -19,7 +20,9 @@ def breaks(seed: int) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.shardlane.consumer.sim.soak", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.shardlane.consumer.sim.soak", description=__doc__
+    )
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--seeds", type=int, default=20_000, help="how many")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)

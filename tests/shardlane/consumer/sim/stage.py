@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, TypeVar
 
-from shardlane.consumer.channel import Bounds
-from shardlane.consumer.fan_out import Source
+from shardlane.consumer.config import Bounds, Environment, Tuning
 from shardlane.consumer.kinesis import EventSource
 from shardlane.consumer.leases import (
     Lease,
@@ -23,9 +22,10 @@ from shardlane.consumer.leases import (
     MemoryLeaseTable,
     StreamIdentity,
 )
+from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult, StatsSink
 from shardlane.consumer.stream import Position
-from shardlane.consumer.subscription import Environment, Subscription, Tuning
+from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import ONE_LOOP, BatchHandler, WorkerPlan
 from shardlane.parking.stores import OwnerCheck
 from shardlane.policy import OnFailure

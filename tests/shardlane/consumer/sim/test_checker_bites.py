@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.shrink import shrunk
 from tests.shardlane.consumer.sim.bugs import BUGS, Bug
 from tests.shardlane.consumer.sim.history import drawn
 from tests.shardlane.consumer.sim.world import play
+from tests.support.shrink import shrunk
 
 MOST_SEEDS = 150
 FOUND_BY = {

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.leases import Answer, Change, Unknown
 from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.source import Source
 from shardlane_lab.virtual_time import wall_ms
 from tests.shardlane.consumer.sim.stage import Stage, play
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer.channel import Bounds, HeldRecord
+from shardlane.consumer.channel import HeldRecord
+from shardlane.consumer.config import Bounds
 from shardlane.consumer.errors import ConsumerEvicted
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.leases import (
     Answer,
     HeldLease,
@@ -25,6 +25,7 @@ from shardlane.consumer.leases import (
     WriteResult,
 )
 from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.source import Source
 from shardlane.consumer.subscription import Subscription
 from shardlane.record import Record
 from tests.shardlane.consumer.sim.network import Link, Sky, Weather

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer.channel import MIB, Bounds
+from shardlane.consumer.config import MIB, Bounds
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.kinesis import EventSource
 from shardlane.consumer.leases import Checkpoint, Lease, MemoryLeaseStore
+from shardlane.consumer.source import Source
 from shardlane.consumer.stream import Position
 from shardlane.record import Record
 from shardlane_lab.kinesis.model import Kinesis

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer.channel import Bounds
+from shardlane.consumer.config import Bounds
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.kinesis import EventSource
+from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult, Undrained
 from shardlane.consumer.worker_pools import by_key, workers
 from shardlane.policy import FailurePolicy

@@ -12,7 +12,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from hashlib import md5
 from math import inf
 from time import sleep
@@ -21,38 +21,13 @@ from zlib import crc32
 
 from shardlane import aggregate
 from shardlane.aggregate import MAGIC
-from shardlane.errors import SettingsError
+from shardlane.consumer.config import Bounds
 from shardlane.record import Record
 
 ServiceRecord = Mapping[str, Any]
 """One of ``Records`` as Kinesis returns it, its arrival in epoch seconds."""
 KeyOf = Callable[[Record], str | None]
 """What keeps its order; None for a record that keeps none."""
-MIB = 1024 * 1024
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Bounds:
-    """Back-pressure blocks at these; nothing is ever dropped because of one."""
-
-    channel_records: int = 64
-    """Records that have not started, of all shards together: enough to keep lanes busy, few enough
-    that what a stop gives back is little."""
-    unsettled_records: int = 10_000
-    """Per shard: set aside, running, or settled beyond the watermark. Then its reader waits."""
-    unsettled_bytes: int = 64 * MIB
-    """Per shard: their payload."""
-    read_ahead_records: int = 500
-    """Per shard: a reader asks for more when fewer than these are left of what it has read, so
-    that a read and the handlers overlap."""
-    read_ahead_bytes: int = 64 * MIB
-    """Of all shards together: payload that was read and is not in the channel yet, and what the
-    reads under way may bring."""
-
-    def __post_init__(self) -> None:
-        for each in fields(self):
-            if getattr(self, each.name) < 1:
-                raise SettingsError(f"{each.name}={getattr(self, each.name)}: allowed is 1 or more")
 
 
 @final

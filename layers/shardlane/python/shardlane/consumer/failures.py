@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, TypeVar, assert_never
 
-from shardlane.batch import Settlement, most_failing_keys
 from shardlane.consumer.channel import Channel, HeldRecord, Reading
 from shardlane.consumer.stats import Counters, Held
 from shardlane.consumer.threads import DaemonPool, Signal, loop_caller
@@ -21,19 +20,15 @@ from shardlane.parking.redrive import Redrive, Redriven
 from shardlane.parking.stores import MOST_BEHIND, First, OwnerCheck
 from shardlane.policy import Action, Backoff, Policies, Verdict, reason_of
 from shardlane.record import Record
+from shardlane.settlement import RecentFailures, Settlement
 
 if TYPE_CHECKING:
-    from shardlane.consumer.subscription import Environment
+    from shardlane.consumer.config import Environment
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WINDOW_S = 30.0
-"""Keys count for one to two of these: longer than the wait between two attempts, so that a key
-that still fails stays counted."""
-MOST_TRACKED = 1_000
-"""Keys of one window that are remembered: with more, 30 % of them are more than a lot takes."""
 REDRIVE_S = 60.0
 """Between two looks for parked keys that are due."""
 _HOLD_MS = 300_000.0
@@ -42,51 +37,6 @@ _THREADS = 16
 _ASK_AGAIN = Backoff(first_ms=100.0, factor=2.0, most_ms=5_000.0)
 _PARK_AGAIN_MS = 1000.0
 """Before a lot that did not answer is asked again, on average."""
-
-
-class RecentFailures:
-    """Counts the keys that were handled and those that failed for good, lately. Times in seconds
-    on one clock. ``saw`` may be called from every thread."""
-
-    def __init__(self, most_keys: int | None) -> None:
-        """``most_keys``: how many may fail; default the larger of 5 and 30 % of all."""
-        self._most_keys = most_keys
-        self._began_s = float("-inf")
-        self._handled: tuple[set[str], set[str]] = (set(), set())
-        """Of this window and of the one before."""
-        self._failing: tuple[set[str], set[str]] = (set(), set())
-
-    def saw(self, key: str) -> None:
-        """A record of the key was handled."""
-        handled = self._handled[0]
-        if len(handled) < MOST_TRACKED:
-            handled.add(key)
-
-    def admits(self, key: str, now_s: float) -> bool:
-        """Whether one more failure, of ``key``, may still be parked or dropped."""
-        self._turn(now_s)
-        self._failing[0].add(key)
-        failing = self._failing[0] | self._failing[1]
-        # ``saw`` may add while this copies: then the copy is taken again.
-        keys = failing | _copy(self._handled[0]) | _copy(self._handled[1])
-        most = self._most_keys
-        return len(failing) <= (most_failing_keys(len(keys)) if most is None else most)
-
-    def _turn(self, now_s: float) -> None:
-        if now_s < self._began_s + WINDOW_S:
-            return
-        is_old = now_s >= self._began_s + 2 * WINDOW_S
-        self._began_s = now_s
-        self._handled = (set(), set() if is_old else self._handled[0])
-        self._failing = (set(), set() if is_old else self._failing[0])
-
-
-def _copy(keys: set[str]) -> set[str]:
-    while True:
-        try:
-            return set(keys)
-        except RuntimeError:  # it grew under the copy
-            continue
 
 
 class _LeasedLot(OpenLot):

@@ -8,16 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from shardlane.consumer.leases import (
-    Answer,
-    Change,
-    Done,
-    HeldLease,
-    Lease,
-    Plan,
-    Unknown,
-    plan,
-)
+from shardlane.consumer.leases import Answer, Change, Done, HeldLease, Lease, Plan, Unknown, plan
 from shardlane.consumer.shard_consumer import ShardConsumer, ShutdownReason
 from shardlane.consumer.stats import Counters, Undrained
 from shardlane.consumer.stream import ShardSync, is_startable

@@ -26,7 +26,7 @@ from shardlane.consumer.leases import (
     Unknown,
     WriteResult,
 )
-from shardlane.consumer.polling import ShardEnd, ShardMissing, StartingPosition
+from shardlane.consumer.reader import ShardEnd, ShardMissing, StartingPosition
 from shardlane.consumer.stats import Counters, ShardStats
 from shardlane.consumer.stream import Shard, ShardSync
 from shardlane.consumer.threads import Signal, loop_caller

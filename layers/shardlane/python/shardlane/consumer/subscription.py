@@ -8,30 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
-import uuid
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from random import Random
 from typing import Any
 
-from shardlane.clock import SystemClock
-from shardlane.consumer.channel import Bounds, Channel
+from shardlane.consumer.channel import Channel
+from shardlane.consumer.config import Tuning
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.failures import Failures
-from shardlane.consumer.fan_out import Source
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
 from shardlane.consumer.lease_coordinator import LeaseCoordinator
-from shardlane.consumer.leases import (
-    OWNER_PREFIX,
-    LeaseStore,
-    LeaseTimings,
-    MemoryLeaseStore,
-)
-from shardlane.consumer.polling import Service
+from shardlane.consumer.leases import LeaseStore, MemoryLeaseStore
+from shardlane.consumer.reader import Service
 from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
 from shardlane.consumer.stream import (
     PatientCaller,
@@ -64,39 +55,6 @@ _log = logging.getLogger(__name__)
 
 _STALLED_S = 10.0
 """Without a lease table that works: nothing is read then, and that counts as lag."""
-
-
-def new_owner() -> str:
-    """A name that no other run has or had, and that says where to look."""
-    return f"{OWNER_PREFIX}{socket.gethostname()}/{os.getpid()}/{uuid.uuid4()}"
-
-
-@dataclass(frozen=True, slots=True)
-class Environment:
-    """Monotonic time is the event loop's own."""
-
-    owner: Callable[[], str] = new_owner
-    """Names the holder of leases, anew for each run."""
-    wall_ms: Callable[[], float] = SystemClock.wall_ms
-    """Epoch milliseconds; only for saying how old a record is, never for leases."""
-    random: Random = field(default_factory=Random)
-    has_threads: bool = True
-    """False in virtual time: plain handlers block the loop there."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Tuning:
-    """The defaults suit production; tests and simulations bring their own environment."""
-
-    timings: LeaseTimings = field(default_factory=LeaseTimings)
-    bounds: Bounds = field(default_factory=Bounds)
-    environment: Environment = field(default_factory=Environment)
-    report_s: float = 60.0
-    """Between two reports of the stats: CloudWatch keeps a value a minute."""
-
-    def __post_init__(self) -> None:
-        if self.report_s <= 0:
-            raise SettingsError(f"report_s={self.report_s!r}: allowed is more than 0 seconds")
 
 
 MOST_BATCH = 10_000

@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from shardlane.consumer.channel import Bounds, Channel, HeldRecord, KeyOf, Reading
+from shardlane.consumer.channel import Channel, HeldRecord, KeyOf, Reading
+from shardlane.consumer.config import Bounds
 from shardlane.consumer.failures import Failures
 from shardlane.consumer.threads import DaemonPool, Signal
 from shardlane.errors import SettingsError

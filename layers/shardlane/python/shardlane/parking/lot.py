@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 import re
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple, TypeVar
 from weakref import WeakSet
@@ -78,36 +77,6 @@ class ParkingLot:
             self._store = DynamoDBParkingStore(self._table)
         assert self._store is not None  # one of the two is given: checked above
         return self._store
-
-
-def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:
-    """The lot that ``PARKING_TABLE`` and ``PARKING_CONSUMER`` name, as ``KeyedConsumer`` sets them.
-
-    A function whose policy parks no longer must go on reading its lot: otherwise new records would
-    overtake those that are still parked.
-    """
-    table, consumer = environ.get("PARKING_TABLE"), environ.get("PARKING_CONSUMER")
-    return ParkingLot(table=table, consumer=consumer) if table and consumer else None
-
-
-@contextmanager
-def without_tables() -> Iterator[None]:
-    """For tests: every lot of this process that names a table has an empty one in memory instead,
-    so that no test touches what a deployed function, or another test, has parked."""
-    before = ParkingLot.stand_ins
-    if before is None:
-        _OPENED.clear()
-        ParkingLot.stand_ins = {}
-    try:
-        yield
-    finally:
-        ParkingLot.stand_ins = before
-
-
-def parked_lots() -> list[ParkingLot]:
-    """The lots that this process has opened and that have parked keys, for tests that play the
-    redrive schedule."""
-    return [lot for lot in list(_OPENED) if lot.open().keys(lot.consumer)]
 
 
 # --- patience ---------------------------------------------------------------------------------

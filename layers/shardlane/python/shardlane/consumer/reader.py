@@ -1,0 +1,96 @@
+"""The interface between a shard reader and the consumer of its records."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING
+
+from shardlane.consumer.errors import KinesisRefused, Refusal, meaning_of
+from shardlane.consumer.kinesis import KinesisPort
+from shardlane.consumer.leases import AT_TIMESTAMP, LATEST, TRIM_HORIZON, Lease
+from shardlane.consumer.stream import Shard
+
+if TYPE_CHECKING:
+    from shardlane.consumer.shard_consumer import ShardConsumer
+
+
+@dataclass(frozen=True, slots=True)
+class ShardEnd:
+    """The shard has no more records."""
+
+    children: tuple[Shard, ...]
+    """As the last answer told; empty if it told nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardMissing:
+    """The service does not know the shard: trimmed, or its stream is gone."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """What readers have in common: the port, the stream, and randomness for jitter."""
+
+    kinesis: KinesisPort
+    stream_arn: str
+    random: Random
+
+
+@dataclass(frozen=True, slots=True)
+class StartingPosition:
+    """One of the iterator types, with what belongs to it."""
+
+    kind: str
+    number: str | None = None
+    at_ms: int | None = None
+
+    @staticmethod
+    def horizon() -> StartingPosition:
+        return StartingPosition(TRIM_HORIZON)
+
+    @staticmethod
+    def after(sequence_number: str) -> StartingPosition:
+        return StartingPosition("AFTER_SEQUENCE_NUMBER", number=sequence_number)
+
+    @staticmethod
+    def of(lease: Lease) -> StartingPosition:
+        """Where to read on.
+
+        A number is opened *at* and not after, for the rest of an aggregate that may follow. A
+        start by time without its time (another library wrote the row) is a start at the horizon:
+        nothing is lost.
+        """
+        checkpoint = lease.checkpoint
+        if checkpoint.is_number:
+            return StartingPosition("AT_SEQUENCE_NUMBER", number=checkpoint.value)
+        if checkpoint.value in (LATEST, AT_TIMESTAMP) and lease.start_ms is not None:
+            return StartingPosition(AT_TIMESTAMP, at_ms=lease.start_ms)
+        return StartingPosition.horizon()
+
+    def request(self, kind: str, number: str) -> dict[str, str | float]:
+        """Under the names that an operation has for the type and the sequence number."""
+        request: dict[str, str | float] = {kind: self.kind}
+        if self.number is not None:
+            request[number] = self.number
+        if self.at_ms is not None:
+            request["Timestamp"] = self.at_ms / 1000
+        return request
+
+
+def refused(shard: ShardConsumer, refusal: KinesisRefused) -> ShardMissing | None:
+    """What every reader does about a refusal, but for waiting. Raises what that will not cure."""
+    meaning = meaning_of(refusal)
+    if meaning is Refusal.DENIED:
+        raise refusal
+    if meaning is Refusal.NOT_FOUND:
+        return ShardMissing(str(refusal))
+    if meaning is Refusal.THROTTLED:
+        shard.counters.throttles += 1
+    elif meaning is Refusal.PASSING:
+        shard.counters.read_errors += 1
+    elif meaning is Refusal.INVALID and refusal.operation != "GetRecords":
+        shard.refused_position(refusal)  # an iterator may be of no use, and its position well be
+    return None
