@@ -13,6 +13,7 @@ jobs:
         python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0}  # the upgrade tests run earlier releases
       - uses: actions/setup-python@v6
         with: {python-version: "${{ matrix.python }}"}
       - uses: actions/setup-node@v5

@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[3]
 TUTORIAL = "docs/getting-started/tutorial.md"
 DEMO = "make demo\n"
 SHORT_S = 4
-TAGS = ("run", "short", "aws", "serve")
+TAGS = ("run", "short", "aws", "serve", "manual")
 _FENCE = re.compile(r"^```(?P<language>\w*)(?: (?P<tag>\w+))?\n(?P<text>.*?)^```$", re.M | re.S)
 _SERVED = """mkdir -p out/docs && : > out/docs/served.txt
 {command} > out/docs/served.txt 2>&1 &

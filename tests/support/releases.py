@@ -1,0 +1,30 @@
+"""Provides the source of earlier releases, for tests that run old code against the current code."""
+
+import atexit
+import subprocess
+import tempfile
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+RELEASES = ("1cff22f", "1c19683")
+
+
+def checkout(release):
+    """Returns a folder with the files of ``release``, extracted from the Git history."""
+    return Path(_extracted(release).name)
+
+
+@cache
+def _extracted(release):
+    archive = subprocess.run(
+        ["git", "archive", release], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive.returncode != 0:
+        pytest.skip(f"release {release} is not in this clone: run `git fetch --unshallow`")
+    folder = tempfile.TemporaryDirectory(prefix=f"shardlane-{release}-")
+    atexit.register(folder.cleanup)
+    subprocess.run(["tar", "-x", "-C", folder.name], input=archive.stdout, check=True)
+    return folder
