@@ -1,0 +1,3 @@
+"""Deprecated parts of the ``shardlane`` package. Only programs that use them import this module."""
+
+from __future__ import annotations

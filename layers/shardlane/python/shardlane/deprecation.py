@@ -1,0 +1,66 @@
+"""Helpers that keep a deprecated name working and report its replacement."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+_INTERNAL_PACKAGES = {
+    "dataclasses",
+    "importlib",
+    "local_kinesis",
+    "local_lambda",
+    "shardlane",
+    "shardlane_cli",
+    "shardlane_lab",
+}
+
+
+def warn_deprecated(old: str, replacement: str | None = None, *, note: str | None = None) -> None:
+    """Issue a ``DeprecationWarning`` that points at the first caller outside this project."""
+    parts = (f"{old} is deprecated", replacement and f"use {replacement} instead", note)
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None:
+        # The warnings module does not count the frames of the import machinery.
+        if "importlib._bootstrap" not in frame.f_code.co_filename:
+            if frame.f_globals.get("__name__", "").partition(".")[0] not in _INTERNAL_PACKAGES:
+                break
+            level += 1
+        frame = frame.f_back
+    warnings.warn("; ".join(filter(None, parts)), DeprecationWarning, stacklevel=level)
+
+
+def moved_names(module: str, targets: Mapping[str, str]) -> Callable[[str], Any]:
+    """Return a module ``__getattr__`` that resolves each old name to its ``"module:name"``."""
+
+    def resolve(name: str) -> Any:
+        if name not in targets:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home, _, new_name = targets[name].partition(":")
+        warn_deprecated(f"{module}.{name}", f"{home}.{new_name}")
+        return getattr(import_module(home), new_name)
+
+    return resolve
+
+
+def renamed_attribute(old: str, new: str) -> Any:
+    """Return a property that warns about ``old`` and reads the attribute ``new``."""
+
+    def read(instance: object) -> Any:
+        warn_deprecated(old, new)
+        return getattr(instance, new)
+
+    return property(read)
+
+
+def renamed_argument(old: str, old_value: T | None, new: str, new_value: T) -> T:
+    """Return the deprecated argument's value, with a warning, if it was passed."""
+    if old_value is None:
+        return new_value
+    warn_deprecated(old, new)
+    return old_value
