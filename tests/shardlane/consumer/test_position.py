@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardlane.consumer.leases import ENDED, HORIZON, Checkpoint
-from shardlane.consumer.stream import Position
+from shardlane.consumer.position import Position
 from shardlane.errors import SettingsError
 
 

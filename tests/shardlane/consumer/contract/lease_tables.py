@@ -10,7 +10,7 @@ from shardlane.consumer.leases import (
     MemoryLeaseStore,
     StreamIdentity,
 )
-from shardlane.consumer.leases_dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
 
 STREAM = StreamIdentity(
     name="orders",

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer import leases as rules
-from shardlane.consumer.leases import Done, Lease, MemoryLeaseTable
-from shardlane.consumer.leases_dynamodb import DynamoDBLeaseTable
+from shardlane.consumer.leases import Done, Lease, MemoryLeaseTable, memory
+from shardlane.consumer.leases import model as rules
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseTable
 from tests.shardlane.consumer.contract import test_lease_store_contract as contract
 from tests.shardlane.consumer.contract.lease_tables import LeaseTables
 from tests.shardlane.consumer.contract.test_lease_store_contract import Leases
@@ -34,7 +34,7 @@ class Condition:
 
 
 def rule(name: str, loosened: Callable[..., bool]) -> Callable[[pytest.MonkeyPatch], None]:
-    return lambda patch: patch.setattr(rules, name, loosened)
+    return lambda patch: patch.setattr(memory if hasattr(memory, name) else rules, name, loosened)
 
 
 def create_over(patch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases import RENEWAL, Change, Checkpoint, Done, Lease, LeaseTable, Refused
-from shardlane.consumer.leases_dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
 from tests.shardlane.consumer.contract.lease_tables import ME, STREAM
 
 TABLE = "kcl-leases"

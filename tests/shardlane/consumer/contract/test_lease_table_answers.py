@@ -11,7 +11,7 @@ import pytest
 
 from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases import RENEWAL, Done, Lease, LeaseTable, Refused, Unknown
-from shardlane.consumer.leases_dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
 from tests.shardlane.consumer.contract.http_peer import Peer, answer, serving
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER, STREAM
 

@@ -9,8 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from shardlane.consumer import lease_coordinator
-from shardlane.consumer import leases as lease_plan
 from shardlane.consumer.leases import (
     Answer,
     Done,
@@ -19,6 +17,8 @@ from shardlane.consumer.leases import (
     StreamIdentity,
     Unknown,
 )
+from shardlane.consumer.leases import balancing as lease_plan
+from shardlane.consumer.leases import held as held_lease
 from shardlane.record import Record
 from tests.shardlane.consumer.sim.stage import SharedMemoryStore, SharedTable, Stage, play
 
@@ -140,7 +140,7 @@ class _CountsScans(SharedTable):
 def test_a_large_table_is_scanned_half_as_often(
     many_leases: int, scans: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lease_coordinator, "MANY_LEASES", many_leases)
+    monkeypatch.setattr(held_lease, "MANY_LEASES", many_leases)
 
     async def scene(stage: Stage) -> int:
         table = _CountsScans()

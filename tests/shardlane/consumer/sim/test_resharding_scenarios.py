@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from shardlane.consumer.errors import KinesisRefused, StreamNotFound
+from shardlane.consumer.position import Position
 from shardlane.consumer.source import Source
-from shardlane.consumer.stream import Position
 from shardlane.record import Record
 from tests.shardlane.consumer.sim.stage import STREAM, Stage, play
 

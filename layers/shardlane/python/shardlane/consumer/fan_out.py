@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardlane.consumer.errors import (
     ConsumerEvicted,
@@ -16,12 +16,16 @@ from shardlane.consumer.errors import (
     meaning_of,
 )
 from shardlane.consumer.kinesis import EventSource
-from shardlane.consumer.reader import Service, ShardEnd, ShardMissing, StartingPosition, refused
-from shardlane.consumer.stream import shard_of
+from shardlane.consumer.lineage import shard_of
+from shardlane.consumer.reader import (
+    Service,
+    ShardEnd,
+    ShardMissing,
+    ShardSink,
+    StartingPosition,
+    refused,
+)
 from shardlane.policy import Backoff
-
-if TYPE_CHECKING:
-    from shardlane.consumer.shard_consumer import ShardConsumer
 
 _log = logging.getLogger(__name__)
 
@@ -63,7 +67,7 @@ class Floor:
 class FanOutReader:
     """One shard of one registered consumer."""
 
-    shard: ShardConsumer
+    shard: ShardSink
     service: Service
     consumer_arn: str
     rules: SubscriptionRules

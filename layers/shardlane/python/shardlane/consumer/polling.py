@@ -6,17 +6,13 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable, Refusal, meaning_of
-from shardlane.consumer.reader import Service, ShardEnd, ShardMissing, refused
-from shardlane.consumer.stream import shard_of
+from shardlane.consumer.lineage import shard_of
+from shardlane.consumer.reader import Service, ShardEnd, ShardMissing, ShardSink, refused
 from shardlane.errors import SettingsError
 from shardlane.policy import Backoff
-
-if TYPE_CHECKING:
-    from shardlane.consumer.shard_consumer import ShardConsumer
-
 
 READS_PER_S = 5.0
 """GetRecords calls a shard grants each second, to all its readers together (GetRecords, API
@@ -120,7 +116,7 @@ _WRITTEN_PER_S = 1024 * 1024
 class PollingReader:
     """One shard. An iterator lives five minutes and every answer brings a new one."""
 
-    def __init__(self, shard: ShardConsumer, service: Service, pace: Pace) -> None:
+    def __init__(self, shard: ShardSink, service: Service, pace: Pace) -> None:
         """``pace`` is the shard's in this process: the next reader goes on with it."""
         self._shard = shard
         self._service = service

@@ -15,9 +15,9 @@ from heapq import heapify, heappop, heappush
 from random import Random
 from typing import Any
 
+from shardlane.consumer.control_plane import stream_request
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable, Refusal, meaning_of
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
-from shardlane.consumer.stream import stream_request
 from shardlane.errors import BadRecord, SettingsError
 from shardlane.policy import Backoff
 

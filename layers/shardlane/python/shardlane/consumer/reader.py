@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from shardlane.consumer.errors import KinesisRefused, Refusal, meaning_of
 from shardlane.consumer.kinesis import KinesisPort
 from shardlane.consumer.leases import AT_TIMESTAMP, LATEST, TRIM_HORIZON, Lease
-from shardlane.consumer.stream import Shard
-
-if TYPE_CHECKING:
-    from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.lineage import Shard
+from shardlane.consumer.stats import Counters
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +79,38 @@ class StartingPosition:
         return request
 
 
-def refused(shard: ShardConsumer, refusal: KinesisRefused) -> ShardMissing | None:
+class ShardSink(Protocol):
+    """Receives what a reader reads from one shard."""
+
+    position: StartingPosition
+    """Where the next iterator or subscription starts."""
+    counters: Counters
+
+    @property
+    def shard_id(self) -> str: ...
+
+    async def room(self, expected_bytes: int = 0) -> None:
+        """Waits until the worker can accept another response of this size."""
+
+    def offer(self, records: Sequence[Mapping[str, Any]], behind_ms: int) -> int:
+        """Accepts the records of a response, advances ``position``, and returns their size."""
+
+    def got_nothing(self) -> None:
+        """Releases the room that was reserved for a read that failed."""
+
+    def refused_position(self, refusal: KinesisRefused) -> None:
+        """Reacts to Kinesis rejecting ``position`` as invalid."""
+
+    async def confirm(self, since_s: float) -> None:
+        """Waits for a successful lease write that was sent at or after ``since_s``."""
+
+
+Read = Callable[[ShardSink], Awaitable[ShardEnd | ShardMissing]]
+"""Reads a shard to its end, and is cancelled when the lease ends. Raises ``ConsumerError`` for
+errors that a retry cannot fix."""
+
+
+def refused(shard: ShardSink, refusal: KinesisRefused) -> ShardMissing | None:
     """What every reader does about a refusal, but for waiting. Raises what that will not cure."""
     meaning = meaning_of(refusal)
     if meaning is Refusal.DENIED:

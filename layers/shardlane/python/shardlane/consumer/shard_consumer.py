@@ -26,9 +26,10 @@ from shardlane.consumer.leases import (
     Unknown,
     WriteResult,
 )
-from shardlane.consumer.reader import ShardEnd, ShardMissing, StartingPosition
+from shardlane.consumer.lineage import Shard
+from shardlane.consumer.reader import Read, ShardMissing, StartingPosition
+from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.stats import Counters, ShardStats
-from shardlane.consumer.stream import Shard, ShardSync
 from shardlane.consumer.threads import Signal, loop_caller
 
 _log = logging.getLogger(__name__)
@@ -41,10 +42,6 @@ _LOOK_AGAIN_S = 1.0
 """Before a shard that the service does not know, but lists, is read again."""
 TIMER_SLACK_S = 0.0001
 """A timer may fire a rounding error early; what is due must be due when it is looked at."""
-
-Read = Callable[["ShardConsumer"], Awaitable[ShardEnd | ShardMissing]]
-"""Reads a shard until it ends. Cancelled when the lease ends. Raises ``ConsumerError`` for what no
-waiting will cure."""
 
 
 class ShutdownReason(Enum):

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
+from shardlane.consumer.control_plane import PatientCaller, registered_consumer
 from shardlane.consumer.fan_out import FanOutReader, Floor, SubscriptionRules
 from shardlane.consumer.polling import READS_PER_S, Pace, Pacing, PollingReader
-from shardlane.consumer.reader import Service
-from shardlane.consumer.stream import PatientCaller, registered_consumer
+from shardlane.consumer.reader import Read, Service
 from shardlane.errors import SettingsError
-
-if TYPE_CHECKING:
-    from shardlane.consumer.shard_consumer import Read
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,0 +1,63 @@
+"""Leases record which worker reads each shard, and how far it has got.
+
+The ``coordinator`` and ``dynamodb`` modules perform I/O and are imported directly.
+"""
+
+from shardlane.consumer.leases.balancing import LeaseAges, Plan, plan
+from shardlane.consumer.leases.held import HeldLease, LeaseTimings, WriteResult
+from shardlane.consumer.leases.memory import MemoryLeaseStore, MemoryLeaseTable
+from shardlane.consumer.leases.model import (
+    AT_TIMESTAMP,
+    ENDED,
+    HORIZON,
+    LATEST,
+    OWNER_PREFIX,
+    RENEWAL,
+    SHARD_END,
+    TRIM_HORIZON,
+    Answer,
+    Change,
+    Checkpoint,
+    Done,
+    Lease,
+    LeaseStore,
+    LeaseTable,
+    Refused,
+    StreamIdentity,
+    Unknown,
+    handed_off,
+    taken,
+    written,
+)
+
+__all__ = [
+    "AT_TIMESTAMP",
+    "ENDED",
+    "HORIZON",
+    "LATEST",
+    "OWNER_PREFIX",
+    "RENEWAL",
+    "SHARD_END",
+    "TRIM_HORIZON",
+    "Answer",
+    "Change",
+    "Checkpoint",
+    "Done",
+    "HeldLease",
+    "Lease",
+    "LeaseAges",
+    "LeaseStore",
+    "LeaseTable",
+    "LeaseTimings",
+    "MemoryLeaseStore",
+    "MemoryLeaseTable",
+    "Plan",
+    "Refused",
+    "StreamIdentity",
+    "Unknown",
+    "WriteResult",
+    "handed_off",
+    "plan",
+    "taken",
+    "written",
+]

@@ -1,0 +1,372 @@
+"""Leases in a DynamoDB table, shared with other workers: items that the KCL reads and writes, too,
+and conditional writes."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from shardlane.consumer.errors import LeaseTableError
+from shardlane.consumer.leases.held import LeaseTimings
+from shardlane.consumer.leases.model import (
+    Answer,
+    Change,
+    Checkpoint,
+    Done,
+    Lease,
+    Refused,
+    StreamIdentity,
+    Unknown,
+)
+from shardlane.consumer.signed_calls import Call, call_of
+from shardlane.consumer.threads import DaemonPool
+from shardlane.dynamodb import Item, plain, typed
+from shardlane.errors import SettingsError
+from shardlane.parking.stores import OwnerCheck
+
+_log = logging.getLogger(__name__)
+
+Request = dict[str, Any]
+
+LEASE_ENTITY = "LEASE"
+"""``entityType`` of a lease, where it is set at all; other rows are the KCL's own."""
+
+_ATTRIBUTES = {
+    "counter": "leaseCounter",
+    "owner": "leaseOwner",
+    "checkpoint_owner": "checkpointOwner",
+    "switches": "ownerSwitchesSinceCheckpoint",
+    "parents": "parentShardId",
+    "children": "childShardIds",
+    "stream_created_ms": "slStreamCreated",
+    "start_ms": "slStartMs",
+}
+"""The fields of a lease that are one attribute each; an item leaves out what is not set."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseItems:
+    """How the leases of a stream look. A shard's item is named by its id, or, in a table of several
+    streams, by account, stream, creation epoch and id."""
+
+    stream: StreamIdentity
+    multi_stream: bool
+
+    @property
+    def stream_identifier(self) -> str:
+        stream = self.stream
+        return f"{stream.account}:{stream.name}:{stream.created_ms // 1000}"
+
+    @property
+    def prefix(self) -> str:
+        return f"{self.stream_identifier}:" if self.multi_stream else ""
+
+    def key(self, shard_id: str) -> Item:
+        return {"leaseKey": {"S": f"{self.prefix}{shard_id}"}}
+
+    def lease(self, item: Item) -> Lease:
+        """Raises ``ValueError`` naming the row, if it is none that a version of the KCL writes."""
+        try:
+            fields = {field: item[name] for field, name in _ATTRIBUTES.items() if name in item}
+            place = item.get("checkpointSubSequenceNumber", {"N": "0"})
+            hash_range = None
+            if "startingHashKey" in item and "endingHashKey" in item:
+                hash_range = (item["startingHashKey"]["S"], item["endingHashKey"]["S"])
+            return Lease(
+                shard_id=item["leaseKey"]["S"].removeprefix(self.prefix),
+                checkpoint=Checkpoint(item["checkpoint"]["S"], int(place["N"])),
+                hash_range=hash_range,
+                **plain(fields),
+            )
+        except (KeyError, ValueError) as error:
+            name = item.get("leaseKey")
+            raise ValueError(f"the lease {name} cannot be read: {error!r}") from error
+
+    def item(self, lease: Lease) -> Item:
+        """A new item."""
+        values = {name: getattr(lease, field) for field, name in _ATTRIBUTES.items()}
+        values |= {
+            "entityType": LEASE_ENTITY,
+            "checkpoint": lease.checkpoint.value,
+            "checkpointSubSequenceNumber": lease.checkpoint.sub,
+            "slStreamName": self.stream.name,
+        }
+        if lease.hash_range is not None:
+            values["startingHashKey"], values["endingHashKey"] = lease.hash_range
+        if self.multi_stream:
+            values |= {"streamName": self.stream_identifier, "shardId": lease.shard_id}
+        found = {name: value for name, value in values.items() if value not in (None, frozenset())}
+        return self.key(lease.shard_id) | typed(found)
+
+
+# --- the table ----------------------------------------------------------------------------------
+
+ACTIVE_WITHIN_S = 120
+_THREADS = 128
+"""As many requests may be under way: a table that is slow has to be asked all the same."""
+_NO_ANSWER = Unknown("what came is no answer of DynamoDB")
+"""Something between here and there may answer."""
+
+
+class DynamoDBLeaseStore:
+    """One table for one stream's leases; or, with ``multi_stream``, for those of several."""
+
+    def __init__(self, table: str, *, multi_stream: bool = False, **options: Any) -> None:
+        """A table that is not there is made (on-demand capacity). ``options`` are those of
+        botocore's ``create_client`` (``region_name``, ``endpoint_url``, …), and ``profile``."""
+        if not table:
+            raise SettingsError("a DynamoDBLeaseStore needs the name of a table")
+        self._table = table
+        self._multi_stream = multi_stream
+        self._options = options
+        self._pool = DaemonPool("shardlane-leases", _THREADS)
+        self._clients: list[Any] = []
+
+    @property
+    def is_shared(self) -> bool:
+        return True
+
+    async def open(
+        self, stream: StreamIdentity, answer_s: float = LeaseTimings().answer_s
+    ) -> DynamoDBLeaseTable:
+        call = await self._pool.run(self._prepared, stream, answer_s)
+        items = LeaseItems(stream, self._multi_stream)
+        return DynamoDBLeaseTable(call, self._pool, self._table, items)
+
+    async def close(self) -> None:
+        self._pool.close()
+        for client in self._clients:
+            client.close()
+        self._clients.clear()
+
+    # --- on a thread ------------------------------------------------------------------------
+
+    def _prepared(self, stream: StreamIdentity, answer_s: float) -> Call:
+        """Makes sure that the table is there and is what it should be; returns how the protocol
+        asks it."""
+        from botocore.config import Config
+        from botocore.exceptions import BotoCoreError, ClientError
+        from botocore.session import Session
+
+        try:
+            options = dict(self._options)
+            session = Session(profile=options.pop("profile", None))
+            patient = session.create_client("dynamodb", **options)
+            # No retries of the SDK: the protocol repeats by itself, and must know of each attempt.
+            config = Config(
+                connect_timeout=answer_s,
+                read_timeout=answer_s,
+                retries={"total_max_attempts": 1},
+                max_pool_connections=_THREADS,
+            )
+            client = session.create_client("dynamodb", config=config, **options)
+            self._clients += [patient, client]
+            self._make_sure_of_table(patient)
+            self._check_rows(patient, stream)
+        except (ClientError, BotoCoreError, OSError) as error:  # a bundle that is not there
+            raise LeaseTableError(f"the lease table {self._table} cannot be used: {error}") from (
+                error
+            )
+        return call_of(client)
+
+    def _make_sure_of_table(self, client: Any) -> None:
+        try:
+            told = client.describe_table(TableName=self._table)
+            if told["Table"]["TableStatus"] == "ACTIVE":
+                return
+        except client.exceptions.ResourceNotFoundException:
+            with contextlib.suppress(client.exceptions.ResourceInUseException):  # of another worker
+                client.create_table(
+                    TableName=self._table,
+                    KeySchema=[{"AttributeName": "leaseKey", "KeyType": "HASH"}],
+                    AttributeDefinitions=[{"AttributeName": "leaseKey", "AttributeType": "S"}],
+                    BillingMode="PAY_PER_REQUEST",
+                )
+                _log.info("made the lease table %s", self._table)
+        wait = {"Delay": 1, "MaxAttempts": ACTIVE_WITHIN_S}
+        client.get_waiter("table_exists").wait(TableName=self._table, WaiterConfig=wait)
+
+    def _check_rows(self, client: Any, stream: StreamIdentity) -> None:
+        pages = client.get_paginator("scan").paginate(TableName=self._table, ConsistentRead=True)
+        for item in (item for page in pages for item in page["Items"] if _is_lease(item)):
+            is_multi_stream = "streamName" in item
+            if is_multi_stream != self._multi_stream:
+                kind = "several streams" if is_multi_stream else "one stream"
+                raise LeaseTableError(
+                    f"the lease table {self._table} is for {kind} ({item['leaseKey']['S']}): "
+                    f"pass multi_stream={not self._multi_stream}, or use another table"
+                )
+            name = item.get("slStreamName", {"S": stream.name})["S"]  # of ours only
+            if not self._multi_stream and name != stream.name:
+                raise LeaseTableError(
+                    f"the lease table {self._table} holds the leases of the stream {name}: shard "
+                    f"ids repeat across streams, so {stream.name} needs a table of its own, "
+                    "or both of them multi_stream=True"
+                )
+
+
+def _is_lease(item: Item) -> bool:
+    return bool(item.get("entityType", {"S": LEASE_ENTITY})["S"] == LEASE_ENTITY)
+
+
+_MINE = "(leaseOwner = :me AND attribute_not_exists(checkpointOwner))"
+_MINE_TO_FINISH = "checkpointOwner = :me"
+
+
+class DynamoDBLeaseTable:
+    """The verbs as conditional writes, each once."""
+
+    def __init__(self, call: Call, pool: DaemonPool, table: str, items: LeaseItems) -> None:
+        self._call = call
+        self._pool = pool
+        self._table = table
+        self._items = items
+
+    async def scan(self) -> list[Lease] | Unknown:
+        items: list[Item] = []
+        request: Request = {"ConsistentRead": True}
+        if self._items.prefix:
+            request["FilterExpression"] = "begins_with(leaseKey, :prefix)"
+            request["ExpressionAttributeValues"] = typed({":prefix": self._items.prefix})
+        while True:
+            page = await self._ask("Scan", request)
+            if isinstance(page, Unknown):
+                return page
+            if isinstance(page, Refused) or "Items" not in page:
+                return _NO_ANSWER
+            items += page["Items"]
+            if "LastEvaluatedKey" not in page:
+                break
+            request["ExclusiveStartKey"] = page["LastEvaluatedKey"]
+        return await self._pool.run(self._leases, items)
+
+    async def create(self, lease: Lease) -> Answer:
+        request = {
+            "Item": self._items.item(lease),
+            "ConditionExpression": "attribute_not_exists(leaseKey)",
+            "ReturnValuesOnConditionCheckFailure": "ALL_OLD",
+        }
+        answer = await self._ask("PutItem", request)
+        return answer if isinstance(answer, Refused | Unknown) else Done(lease)
+
+    async def write(self, shard_id: str, counter: int, me: str, change: Change) -> Answer:
+        sets: dict[str, Any] = {"leaseCounter": counter + 1}
+        removes: list[str] = []
+        mine = f"({_MINE} OR {_MINE_TO_FINISH})"
+        if change.checkpoint is not None:
+            sets["checkpoint"] = change.checkpoint.value
+            sets["checkpointSubSequenceNumber"] = change.checkpoint.sub
+            sets["ownerSwitchesSinceCheckpoint"] = 0
+            removes += ["pendingCheckpoint", "pendingCheckpointSubSequenceNumber"]
+            removes.append("pendingCheckpointState")
+        if change.start_ms is not None:
+            sets["slStartMs"] = change.start_ms
+        if change.children:
+            sets["childShardIds"] = change.children
+        if change.give_up:
+            removes.append("checkpointOwner" if change.handing_over else "leaseOwner")
+            mine = _MINE_TO_FINISH if change.handing_over else _MINE
+        condition = f"leaseCounter = :c AND {mine}"
+        return await self._update(shard_id, sets, removes, condition, {":c": counter, ":me": me})
+
+    async def take(self, seen: Lease, me: str, start_ms: int | None) -> Answer:
+        """The counter vouches for everything else that was seen."""
+        stream = self._items.stream
+        sets: dict[str, Any] = {"leaseOwner": me, "leaseCounter": seen.counter + 1}
+        sets |= {"slStreamCreated": stream.created_ms, "slStreamName": stream.name}
+        if start_ms is not None and seen.start_ms is None:
+            sets["slStartMs"] = start_ms
+        condition = "leaseCounter = :c"
+        values: dict[str, Any] = {":c": seen.counter}
+        if seen.owner is None:
+            condition += " AND attribute_not_exists(leaseOwner)"
+        else:
+            condition += " AND leaseOwner = :seen"
+            values[":seen"] = seen.owner
+            if seen.owner != me:
+                sets["ownerSwitchesSinceCheckpoint"] = seen.switches + 1
+        return await self._update(seen.shard_id, sets, ["checkpointOwner"], condition, values)
+
+    async def hand_off(self, shard_id: str, owner: str, me: str) -> Answer:
+        sets = {"leaseOwner": me, "checkpointOwner": owner}
+        condition = "leaseOwner = :owner AND attribute_not_exists(checkpointOwner)"
+        return await self._update(shard_id, sets, [], condition, {":owner": owner})
+
+    def owner_check(self, shard_id: str, me: str) -> OwnerCheck | None:
+        return {
+            "TableName": self._table,
+            "Key": self._items.key(shard_id),
+            "ConditionExpression": f"{_MINE} OR {_MINE_TO_FINISH}",
+            "ExpressionAttributeValues": typed({":me": me}),
+        }
+
+    async def delete(self, shard_id: str, counter: int) -> Answer:
+        condition, values = "leaseCounter = :c", {":c": counter}
+        return await self._write("DeleteItem", shard_id, condition, values, ReturnValues="ALL_OLD")
+
+    # --- inside -----------------------------------------------------------------------------
+
+    async def _update(
+        self,
+        shard_id: str,
+        sets: Mapping[str, Any],
+        removes: Sequence[str],
+        condition: str,
+        values: Mapping[str, Any],
+    ) -> Answer:
+        """``values`` are the condition's."""
+        expression = "SET " + ", ".join(f"{name} = :{name}" for name in sets)
+        if removes:
+            expression += " REMOVE " + ", ".join(removes)
+        return await self._write(
+            "UpdateItem",
+            shard_id,
+            condition,
+            {**{f":{name}": value for name, value in sets.items()}, **values},
+            UpdateExpression=expression,
+            ReturnValues="ALL_NEW",
+        )
+
+    async def _write(
+        self, operation: str, shard_id: str, condition: str, values: Mapping[str, Any], **more: str
+    ) -> Answer:
+        request: Request = {
+            "Key": self._items.key(shard_id),
+            "ConditionExpression": condition,
+            "ExpressionAttributeValues": typed(values),
+            "ReturnValuesOnConditionCheckFailure": "ALL_OLD",
+        }
+        answer = await self._ask(operation, request | more)
+        if isinstance(answer, Refused | Unknown):
+            return answer
+        row = answer.get("Attributes")
+        return Done(self._items.lease(row)) if row else _NO_ANSWER
+
+    def _leases(self, items: list[Item]) -> list[Lease]:
+        return [self._items.lease(item) for item in items if _is_lease(item)]
+
+    async def _ask(self, operation: str, request: Request) -> Mapping[str, Any] | Refused | Unknown:
+        from botocore.exceptions import BotoCoreError, ClientError
+        from botocore.parsers import ResponseParserError
+
+        # AttributeError: botocore's, for JSON that is no object.
+        broken = (BotoCoreError, ResponseParserError, OSError, ValueError, AttributeError)
+        try:
+            return await self._pool.run(self._call, operation, request | {"TableName": self._table})
+        except ClientError as error:
+            return self._refused(operation, error.response)
+        except broken as error:
+            return Unknown(f"{type(error).__name__}: {error}")
+
+    def _refused(self, operation: str, response: Mapping[str, Any]) -> Refused | Unknown:
+        told = response["Error"]
+        if told["Code"] == "ConditionalCheckFailedException":
+            item = response.get("Item")
+            return Refused(self._items.lease(item) if item else None)
+        if operation == "Scan" and told["Code"] == "ResourceNotFoundException":
+            # It was there when it was opened: no waiting brings it back.
+            raise LeaseTableError(f"the lease table {self._table} is gone")
+        return Unknown(f"{told['Code']}: {told.get('Message', '')}")
