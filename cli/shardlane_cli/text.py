@@ -1,0 +1,60 @@
+"""Escapes text from records, logs and files so that terminals and shells treat it as text."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+COLUMNS = 80
+
+
+def printable(text: str, *, multiline: bool = False) -> str:
+    """Returns ``text`` with control and invisible characters written as Python escapes.
+
+    Line feeds are escaped too, unless ``multiline`` is set.
+    """
+    if text.isprintable():
+        return text
+    return "".join(
+        each if each.isprintable() or (multiline and each == "\n") else ascii(each)[1:-1]
+        for each in text
+    )
+
+
+def shell_word(word: str) -> str:
+    """Quotes ``word`` for a shell. Unprintable characters use the ``$'…'`` form of bash and zsh."""
+    if word.isprintable():
+        return shlex.quote(word)
+    escaped = (
+        chr(byte) if 32 <= byte < 127 and chr(byte) not in "'\\!" else f"\\{byte:03o}"
+        for byte in word.encode("utf-8", "surrogateescape")
+    )
+    return f"$'{''.join(escaped)}'"
+
+
+def shell_command(words: Sequence[str], indent: str = "  ") -> str:
+    """Formats a command for pasting. Lines break only before an option, never inside a word."""
+    groups: list[str] = []
+    for word in words:
+        if word.startswith("--") or not groups:
+            groups.append(shell_word(word))
+        else:
+            groups[-1] += f" {shell_word(word)}"
+    lines = [indent + groups[0]]
+    for group in groups[1:]:
+        if len(f"{lines[-1]} {group} \\") <= COLUMNS:
+            lines[-1] += f" {group}"
+        else:
+            lines.append(f"{indent}  {group}")
+    return " \\\n".join(lines)
+
+
+def option_words(**options: str | None) -> list[str]:
+    """Returns command-line words for the options that have a value."""
+    words: list[str] = []
+    for name, value in options.items():
+        flag = f"--{name.replace('_', '-')}"
+        if value is not None:
+            # As a separate word, a value that starts with a hyphen would be parsed as an option.
+            words += [f"{flag}={value}"] if value.startswith("-") else [flag, value]
+    return words
