@@ -12,12 +12,6 @@ from shardlane.consumer import (
     fan_out as fan_out_reader,
 )
 from shardlane.consumer import (
-    lease_coordinator as observer,
-)
-from shardlane.consumer import (
-    leases as lease,
-)
-from shardlane.consumer import (
     polling as polling_reader,
 )
 from shardlane.consumer import (
@@ -33,9 +27,11 @@ from shardlane.consumer.leases import (
     LeaseAges,
     MemoryLeaseTable,
 )
+from shardlane.consumer.leases import coordinator as observer
+from shardlane.consumer.leases import memory as lease
 from shardlane.consumer.polling import Pace
 from shardlane.consumer.reader import StartingPosition
-from shardlane.consumer.stream import ShardSync
+from shardlane.consumer.shard_sync import ShardSync
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import LostOwnership
 from shardlane.policy import Action, Verdict

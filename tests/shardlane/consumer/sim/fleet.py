@@ -15,9 +15,9 @@ from shardlane.consumer.channel import HeldRecord
 from shardlane.consumer.config import Bounds, Environment, Tuning
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.leases import MemoryLeaseTable
+from shardlane.consumer.position import Position
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult
-from shardlane.consumer.stream import Position
 from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import WorkerPlan, by_key, workers
 from shardlane.errors import StoreUnavailable

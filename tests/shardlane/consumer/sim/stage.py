@@ -22,9 +22,9 @@ from shardlane.consumer.leases import (
     MemoryLeaseTable,
     StreamIdentity,
 )
+from shardlane.consumer.position import Position
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult, StatsSink
-from shardlane.consumer.stream import Position
 from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import ONE_LOOP, BatchHandler, WorkerPlan
 from shardlane.parking.stores import OwnerCheck

@@ -14,7 +14,7 @@ from shardlane import Backoff, Drop
 from shardlane.consumer.config import Bounds, Environment, Tuning
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.leases import HORIZON
-from shardlane.consumer.stream import Position
+from shardlane.consumer.position import Position
 from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import ONE_LOOP, WorkerPlan, by_key, workers
 from shardlane.errors import SettingsError

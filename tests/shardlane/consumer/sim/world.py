@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from shardlane.consumer.leases import MemoryLeaseTable
-from shardlane.consumer.stream import Position
+from shardlane.consumer.position import Position
 from shardlane_lab.kinesis.errors import ServiceError
 from shardlane_lab.kinesis.limits import Limits
 from shardlane_lab.kinesis.model import Kinesis

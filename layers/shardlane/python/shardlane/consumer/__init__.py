@@ -9,11 +9,11 @@ from shardlane.consumer.config import Bounds, Tuning
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.kinesis import Boto3Kinesis
 from shardlane.consumer.leases import LeaseTimings, MemoryLeaseStore
-from shardlane.consumer.leases_dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.position import Position
 from shardlane.consumer.producer import Acknowledged, Outgoing, Producer, Report, Unsent
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import EmbeddedMetricStats, RunResult, Stats, StatsSink
-from shardlane.consumer.stream import Position
 from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import by_key, workers
 

@@ -96,6 +96,8 @@ class ShardStats:
     """How long ago the checkpoint was written; 0 while nothing has arrived after it."""
     renewed_ms: float
     """How long ago the lease was last written."""
+    stall_reason: str | None = None
+    """Why the shard has had no successful read for a minute, or None if it is not stalled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +139,8 @@ _COUNTERS = {
     "LeasesTaken": "leases_taken",
     "Checkpoints": "checkpoints",
     "Gaps": "gaps",
+    "RecordsOutsideRange": "outside_range",
+    "RecordsRedriven": "redriven",
 }
 """Since the line before, for ``Sum``; the other metrics are of the moment, for ``Maximum``."""
 _UNITS = {
@@ -207,4 +211,5 @@ def _of_the_moment(stats: Stats) -> dict[str, float]:
         "OwnedShards": len(shards),
         "UnsettledRecords": sum(each.unsettled for each in shards),
         "KeysHeldUp": len(stats.held),
+        "StalledShards": sum(each.stall_reason is not None for each in shards),
     }

@@ -15,22 +15,18 @@ from typing import Any
 
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.config import Tuning
+from shardlane.consumer.control_plane import PatientCaller, identified
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.failures import Failures
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
-from shardlane.consumer.lease_coordinator import LeaseCoordinator
 from shardlane.consumer.leases import LeaseStore, MemoryLeaseStore
+from shardlane.consumer.leases.coordinator import LeaseCoordinator
+from shardlane.consumer.position import Position
 from shardlane.consumer.reader import Service
 from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.shard_sync import ShardSync, StreamRecreated
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
-from shardlane.consumer.stream import (
-    PatientCaller,
-    Position,
-    ShardSync,
-    StreamRecreated,
-    identified,
-)
 from shardlane.consumer.threads import loop_caller
 from shardlane.consumer.worker_pools import (
     ONE_LOOP,
