@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
+from typing import TYPE_CHECKING, Any, assert_never
 
 from shardlane.clock import Clock, Deadline
 from shardlane.errors import HandlerTimeout, ParkingError
 from shardlane.event import EventRecords
+from shardlane.outcome import BatchOutcome, Failure
 from shardlane.policy import Action, Policies, Verdict, reason_of
 from shardlane.record import Record
 from shardlane.schedule import Schedule
@@ -27,46 +28,6 @@ MOST_FAILURES_SHOWN = 5
 FAIR_SHARE = 0.5
 """A handler that had less than this share of the invocation's time is delivered again, where it
 runs first and has all of it: it may have started just before the margin, and is not to blame."""
-
-
-class Failure(NamedTuple):
-    """One record that did not get through, for the log."""
-
-    record: Record
-    action: Action
-    """What was decided: STOP, PARK or DROP."""
-    reason: str
-    attempts: int
-
-
-class BatchOutcome(NamedTuple):
-    """What became of an invocation's records; counts are of inner records if aggregated."""
-
-    received: int
-    handled: int
-    dropped: int
-    parked: int
-    unsettled_positions: tuple[int, ...]
-    """Failed, still running at the deadline, or not started: they are delivered again."""
-    failed: int
-    """Records that failed for good in this invocation, whatever the policy made of them."""
-    retries: int
-    first_failures: tuple[Failure, ...]
-    blocked: str | None
-    """Why nothing was started at all, if so."""
-    too_many_fail: bool
-    """Whether so many keys failed or are parked that nothing more was parked or dropped."""
-    parked_keys: int | None
-    """How many there are; ``None`` without a lot, or if it could not be read."""
-    oldest_parked_ms: int | None
-    """Since when (epoch milliseconds) the oldest one has been parked; ``None`` if it is this
-    invocation's or there is none."""
-    first_unsettled: str | None
-    """The lowest unsettled outer sequence number: the one identifier that is reported."""
-
-    @property
-    def unsettled(self) -> int:
-        return len(self.unsettled_positions)
 
 
 class Batch:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
-    from shardlane.batch import BatchOutcome, Failure
+    from shardlane.outcome import BatchOutcome, Failure
 
     class FailureLogger(Protocol):
         """The part of a logger that is used; the standard library's and Powertools' have it."""

@@ -7,127 +7,33 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import inspect
-import signal
 import threading
-import traceback
 import weakref
 from collections.abc import Callable, Coroutine
 from math import isinf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from shardlane.calls import (  # noqa: F401
+    Call,
+    Handler,
+    attempt,
+    attempt_async,
+    bound_to,
+    failure,
+    finished,
+    is_async,
+)
 from shardlane.errors import ShardlaneError
-from shardlane.record import Record
 
 if TYPE_CHECKING:
     from shardlane.batch import Batch
 
 T = TypeVar("T")
 
-Handler = Callable[..., Any]
-"""``handler(record)``, or ``handler(record, lambda_context=…)`` if it has such a parameter; a
-plain or an async function."""
-Call = Callable[[Record], Any]
-Results = list[tuple[Record, Any]]
-
 MOST_WORKERS: Final = 256
 """A Lambda sandbox may have 1,024 threads; beyond a few hundred they only wait for one another."""
 CANCEL_WAIT_S = 0.1
 """For a cancelled handler to clean up; it comes out of the margin."""
-
-_VALUES = frozenset((bool, bytes, dict, float, int, list, str, tuple))
-"""What handlers return that return something: no need to look any closer."""
-
-
-# --- one call ---------------------------------------------------------------------------------
-
-
-def attempt(call: Call, record: Record, results: Results | None = None) -> Exception | None:
-    """Runs a plain handler and returns what it failed with, or None. What it returned is added to
-    ``results``."""
-    try:
-        # Read first: a handler that never looks at its data must not settle garbage.
-        _ = record.data
-        result = call(record)
-        if result is not None:
-            finished(result)
-            if results is not None:
-                results.append((record, result))
-    except BaseException as error:
-        return failure(error)
-    return None
-
-
-async def attempt_async(
-    call: Call, record: Record, results: Results | None = None
-) -> Exception | None:
-    """The same with an async handler."""
-    try:
-        _ = record.data
-        result = await call(record)
-        if result is not None:
-            finished(result)
-            if results is not None:
-                results.append((record, result))
-    except BaseException as error:
-        return failure(error)
-    return None
-
-
-def finished(result: Any) -> None:
-    """Raises ``TypeError`` if what a handler returned is work that nobody has done yet: a record
-    must not count as handled because of it."""
-    if result is None or type(result) in _VALUES:
-        return
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError("the handler returned a coroutine: declare it with async def")
-    if inspect.isawaitable(result):
-        raise TypeError("the handler returned something to be awaited: await it in an async def")
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("the handler is a generator, and nothing in it ran: leave out its yield")
-
-
-def failure(error: BaseException) -> Exception:
-    """What a handler failed with, whatever it raised. Raises ``error`` again if it was meant for
-    the process: an interrupt, or the cancellation of the task that runs the handler."""
-    if isinstance(error, Exception):
-        return error
-    if isinstance(error, SystemExit) and not _from_signal(error):
-        return RuntimeError(f"the handler called sys.exit({error.code!r})")
-    if not isinstance(error, asyncio.CancelledError):
-        raise error
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:  # no loop runs in this thread
-        task = None
-    if task is not None and task.cancelling():
-        raise error
-    # It awaited a task of its own that was cancelled.
-    return RuntimeError("the handler was cancelled, but not from outside")
-
-
-def _from_signal(error: SystemExit) -> bool:
-    """Whether a signal's handler raised it, which runs in the midst of whatever the main thread
-    does."""
-    handlers = map(signal.getsignal, signal.valid_signals())
-    codes = {getattr(each, "__code__", None) for each in handlers}
-    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
-
-
-def is_async(handler: Handler) -> bool:
-    """Whether ``handler`` is an async function, or an object whose ``__call__`` is one."""
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(
-        getattr(type(handler), "__call__", None)  # noqa: B004 - its kind, not whether it exists
-    )
-
-
-def bound_to(handler: Handler, context: Any) -> Call:
-    """``handler`` with Lambda's context, if it asks for it as Powertools' handlers do."""
-    if context is None or "lambda_context" not in inspect.signature(handler).parameters:
-        return handler
-    return lambda record: handler(record, lambda_context=context)
-
 
 # --- in turn ----------------------------------------------------------------------------------
 

@@ -1,0 +1,142 @@
+"""Calls a user's handler, in Lambda and in the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import signal
+import traceback
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from shardlane.record import Record
+
+Handler = Callable[..., Any]
+"""A synchronous or async function that takes a record and, optionally, ``lambda_context``."""
+Call = Callable[[Any], Any]
+Results = list[tuple[Record, Any]]
+
+_VALUES = frozenset((bool, bytes, dict, float, int, list, str, tuple))
+"""Common result types, which need no further inspection."""
+
+
+def attempt(call: Call, record: Record, results: Results | None = None) -> Exception | None:
+    """Call a synchronous handler. Return its error, or None and add its result to ``results``."""
+    try:
+        # Read first: a handler that never looks at its data must not settle garbage.
+        _ = record.data
+        result = call(record)
+        if result is not None:
+            finished(result)
+            if results is not None:
+                results.append((record, result))
+    except BaseException as error:
+        return failure(error)
+    return None
+
+
+async def attempt_async(
+    call: Call, record: Record, results: Results | None = None
+) -> Exception | None:
+    """The same with an async handler."""
+    try:
+        _ = record.data
+        result = await call(record)
+        if result is not None:
+            finished(result)
+            if results is not None:
+                results.append((record, result))
+    except BaseException as error:
+        return failure(error)
+    return None
+
+
+def finished(result: Any) -> None:
+    """Raise ``TypeError`` if a handler returned deferred work, such as a coroutine."""
+    if result is None or type(result) in _VALUES:
+        return
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the handler returned a coroutine: declare it with async def")
+    if inspect.isawaitable(result):
+        raise TypeError("the handler returned an awaitable: await it in an async def")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler is a generator, so its body did not run: remove its yield")
+
+
+def failure(error: BaseException) -> Exception:
+    """What a handler failed with, whatever it raised. Raises ``error`` again if it was meant for
+    the process: an interrupt, or the cancellation of the task that runs the handler."""
+    if isinstance(error, Exception):
+        return error
+    if isinstance(error, SystemExit) and not _from_signal(error):
+        return RuntimeError(f"the handler called sys.exit({error.code!r})")
+    if not isinstance(error, asyncio.CancelledError):
+        raise error
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # no loop runs in this thread
+        task = None
+    if task is not None and task.cancelling():
+        raise error
+    # It awaited a task of its own that was cancelled.
+    return RuntimeError("the handler was cancelled, but not from outside")
+
+
+def _from_signal(error: SystemExit) -> bool:
+    """Whether a signal's handler raised it, which runs in the midst of whatever the main thread
+    does."""
+    handlers = map(signal.getsignal, signal.valid_signals())
+    codes = {getattr(each, "__code__", None) for each in handlers}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
+def is_async(handler: Handler) -> bool:
+    """Whether ``handler`` is an async function, or an object whose ``__call__`` is one."""
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(
+        getattr(type(handler), "__call__", None)  # noqa: B004 - its kind, not whether it exists
+    )
+
+
+def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> Call:
+    """Return a function of one argument that calls ``handler`` as Powertools would.
+
+    Powertools passes ``record=`` by keyword, and decorators such as ``idempotent_function`` rely on
+    that. A handler whose parameter has another name receives the record by position.
+    """
+    if _takes_one_argument(handler):
+        return handler
+    try:
+        parameters = inspect.signature(handler).parameters
+        by_keyword = _takes_keyword(handler, keyword)
+    except ValueError:  # some built-in callables have no signature
+        return handler
+    if context is not None and "lambda_context" in parameters:
+        handler = partial(handler, lambda_context=context)
+    return (lambda value: handler(**{keyword: value})) if by_keyword else handler
+
+
+def _takes_one_argument(handler: Handler) -> bool:
+    """Whether this is a plain function that cannot observe how its only argument is passed."""
+    if not inspect.isfunction(handler):
+        return False
+    code = handler.__code__
+    variadic = code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
+    return code.co_argcount == 1 and not code.co_kwonlyargcount and not variadic
+
+
+def _takes_keyword(handler: Handler, keyword: str) -> bool:
+    """Whether the handler and every decorator around it accept the record by keyword."""
+    parameters = inspect.signature(handler, follow_wrapped=False).parameters
+    if keyword in parameters:
+        return parameters[keyword].kind is not inspect.Parameter.POSITIONAL_ONLY
+    kinds = [each.kind for each in parameters.values()]
+    if inspect.Parameter.VAR_KEYWORD not in kinds or kinds[0] < inspect.Parameter.VAR_POSITIONAL:
+        return False
+    if inspect.Parameter.VAR_POSITIONAL not in kinds:
+        return True
+    wrapped = getattr(handler, "__wrapped__", None)
+    if wrapped is not None and inspect.isfunction(handler):
+        return _takes_keyword(wrapped, keyword)
+    return keyword in inspect.signature(handler).parameters

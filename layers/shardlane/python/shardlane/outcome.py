@@ -1,0 +1,59 @@
+"""The result of processing one batch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from shardlane.deprecation import renamed_attribute
+from shardlane.policy import Action
+from shardlane.record import Record
+
+
+class Failure(NamedTuple):
+    """A record whose last attempt failed."""
+
+    record: Record
+    action: Action
+    """STOP, PARK or DROP."""
+    reason: str
+    attempts: int
+    traceback: str = ""
+
+
+class BatchOutcome(NamedTuple):
+    """What happened to the records of a batch. Each record of an aggregate counts separately."""
+
+    received: int
+    handled: int
+    dropped: int
+    parked: int
+    unsettled_positions: tuple[int, ...]
+    """Records that failed, timed out or were not started. Lambda delivers them again."""
+    failed: int
+    """Records whose last attempt failed, whether they were then parked, dropped or reported."""
+    retries: int
+    first_failures: tuple[Failure, ...]
+    """Details of up to five failed records."""
+    blocked: str | None
+    """The reason why no record could be started, or None."""
+    too_many_fail: bool
+    """Whether a record was left unsettled because too many keys are failing or parked."""
+    parked_keys: int | None
+    """A lower bound on the number of parked keys; None if the parking lot was not read."""
+    oldest_parked_ms: int | None
+    """When the oldest of these keys was parked, in epoch milliseconds; None if no key was parked
+    before this batch."""
+    first_unsettled: str | None
+    """The lowest unsettled sequence number, which is the one reported to Lambda."""
+
+    @property
+    def unsettled(self) -> int:
+        """The number of unsettled records."""
+        return len(self.unsettled_positions)
+
+    if not TYPE_CHECKING:
+        outage = renamed_attribute("BatchOutcome.outage", "too_many_fail")
+        quarantined = renamed_attribute("BatchOutcome.quarantined", "parked_keys")
+        oldest_quarantine_ms = renamed_attribute(
+            "BatchOutcome.oldest_quarantine_ms", "oldest_parked_ms"
+        )
