@@ -1,4 +1,0 @@
-"""Temporary re-exports."""
-
-# ruff: noqa
-from shardlane.consumer.leases.coordinator import *
