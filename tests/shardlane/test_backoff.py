@@ -28,5 +28,5 @@ def test_a_wait_lies_within_its_bound(failures: int, draw: float) -> None:
     "wrong", [{"first_ms": -1}, {"first_ms": 10, "most_ms": 5}, {"factor": 0.5}]
 )
 def test_refuses_what_makes_no_sense(wrong: dict[str, float]) -> None:
-    with pytest.raises(SettingsError, match="allowed is"):
+    with pytest.raises(SettingsError, match="must be a number"):
         Backoff(**wrong)

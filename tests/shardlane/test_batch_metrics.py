@@ -77,7 +77,7 @@ def test_cloudwatch_is_told_where_to_put_it() -> None:
         "ParkedKeys": "Count",
         "OldestParkedKeyAge": "Seconds",
     }
-    assert set(units) | {"_aws", "consumer"} == set(line)
+    assert set(units) | {"_aws", "consumer", "level", "timestamp"} == set(line)
 
 
 def test_neither_keys_nor_payloads_are_in_it() -> None:
@@ -103,7 +103,7 @@ def test_good_news_are_told_now_and_then_and_bad_news_at_once() -> None:
 def test_a_lot_that_cannot_be_read_is_not_told_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     store = MemoryParkingStore()
 
-    def keys(consumer: str) -> list[Any]:
+    def keys(*args, **kwargs) -> list[Any]:
         raise StoreUnavailable("down")
 
     monkeypatch.setattr(store, "keys", keys)

@@ -17,7 +17,8 @@ from shardlane import (
     SettingsError,
     failure_policy,
 )
-from shardlane.policy import MOST_REASON_CHARACTERS, Action, Policies, Verdict, reason_of
+from shardlane.policy import Action, Policies, Verdict
+from shardlane.tracebacks import MAX_REASON_CHARACTERS, reason_of
 
 
 def test_attempts_are_bounded_and_then_the_policy_acts() -> None:
@@ -118,8 +119,8 @@ PARK = {"FAILURE_POLICY": "park", "PARKING_TABLE": "lot", "PARKING_CONSUMER": "b
     ("environ", "bad_record", "outage"),
     [
         ({"FAILURE_POLICY": "stop", "PARKING_TABLE": "lot"}, Action.STOP, Action.STOP),
-        ({"FAILURE_POLICY": "drop"}, Action.DROP, Action.DROP),
-        (PARK, Action.PARK, Action.STOP),
+        ({"FAILURE_POLICY": "drop"}, Action.DROP, Action.STOP),
+        (PARK, Action.PARK, Action.PARK),
     ],
 )
 def test_the_environment_names_the_policy(
@@ -134,9 +135,9 @@ def test_the_environment_names_the_policy(
 @pytest.mark.parametrize(
     ("environ", "message"),
     [
-        ({}, r"FAILURE_POLICY is not set; allowed: stop, park, drop"),
-        (PARK | {"FAILURE_POLICY": "skip"}, r"FAILURE_POLICY is 'skip'; allowed: stop, park, drop"),
-        (PARK | {"PARKING_TABLE": ""}, r"PARKING_TABLE and PARKING_CONSUMER are not both set"),
+        ({}, r"FAILURE_POLICY is not set; it must be 'stop', 'park' or 'drop'"),
+        (PARK | {"FAILURE_POLICY": "skip"}, r"FAILURE_POLICY must be one of .* got 'skip'"),
+        (PARK | {"PARKING_TABLE": ""}, r"PARKING_TABLE must be set"),
     ],
 )
 def test_an_error_names_the_variable(environ: dict[str, str], message: str) -> None:
@@ -151,7 +152,7 @@ def test_a_mapping_needs_a_default() -> None:
 
 @pytest.mark.parametrize("attempts", [0, -1])
 def test_at_least_one_attempt(attempts: int) -> None:
-    with pytest.raises(SettingsError, match="1 or more"):
+    with pytest.raises(SettingsError, match="at least 1"):
         FailurePolicy.stop(attempts=attempts)
 
 
@@ -164,7 +165,7 @@ def test_a_signal_needs_a_reason(signal: type[Drop] | type[Park]) -> None:
 def test_a_reason_is_one_short_line() -> None:
     assert reason_of(ValueError()) == "ValueError"
     assert reason_of(ValueError("a\n  b")) == "ValueError: a b"
-    assert len(reason_of(ValueError("x" * 10_000))) == MOST_REASON_CHARACTERS
+    assert len(reason_of(ValueError("x" * 10_000))) == MAX_REASON_CHARACTERS
 
 
 @pytest.mark.parametrize("signal", [Drop, Park])
@@ -175,6 +176,6 @@ def test_a_signals_reason_fits_into_a_lot_whatever_was_passed(
     parked for ever."""
     judge = Policies(FailurePolicy.stop()).judge
     long = judge(signal("x" * 500_000), 1, 0.5).reason
-    assert len(long) <= MOST_REASON_CHARACTERS + len("to be parked, but there is no lot: ")
+    assert len(long) <= MAX_REASON_CHARACTERS + len("not parked because there is no lot: ")
     odd: Any = ValueError("no\nsuch order")
     assert judge(signal(odd), 1, 0.5).reason.endswith("no such order")

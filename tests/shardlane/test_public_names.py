@@ -27,7 +27,7 @@ PUBLIC = {
 
 
 def test_the_public_names_are_these() -> None:
-    assert set(shardlane.__all__) == PUBLIC
+    assert set(shardlane.__all__) == PUBLIC | {"PARTITION_KEY_HEADER"}
     assert set(dir(shardlane)) >= PUBLIC
     for name in PUBLIC:
         assert getattr(shardlane, name).__name__ == name

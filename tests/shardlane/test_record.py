@@ -132,8 +132,8 @@ def test_a_damaged_field_is_refused_when_it_is_used(
         (b"{", "not JSON"),
         (b"{} {}", "not JSON"),
         (b"\xff", "not UTF-8 text: invalid start byte at byte 0"),
-        ("{}".encode("utf-16"), "not UTF-8 text"),
-        (b"\x1f\x8b", "not UTF-8 text"),
+        pytest.param(b"[" * 200_000, "nested too deeply", id="deep"),
+        (b"\x1f\x8b", "compressed with gzip"),
     ],
 )
 def test_data_that_is_not_json_is_refused_without_repeating_it(data: bytes, message: str) -> None:

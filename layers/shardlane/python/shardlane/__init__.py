@@ -1,6 +1,6 @@
 """Process Amazon Kinesis Data Streams by partition key.
 
-The public names are those in ``__all__``; what is not listed may change.
+The public names are those in ``__all__``; other names may change.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from shardlane.backoff import Backoff as Backoff
     from shardlane.environment import failure_policy as failure_policy
     from shardlane.errors import BadEvent as BadEvent
     from shardlane.errors import BadRecord as BadRecord
@@ -17,11 +18,11 @@ if TYPE_CHECKING:
     from shardlane.errors import ShardlaneError as ShardlaneError
     from shardlane.outage import Outage as Outage
     from shardlane.parking.lot import ParkingLot as ParkingLot
-    from shardlane.policy import Backoff as Backoff
     from shardlane.policy import Drop as Drop
     from shardlane.policy import FailurePolicy as FailurePolicy
     from shardlane.policy import Park as Park
     from shardlane.processor import KeyedBatchProcessor as KeyedBatchProcessor
+    from shardlane.record import PARTITION_KEY_HEADER as PARTITION_KEY_HEADER
     from shardlane.record import Record as Record
 
 __version__ = "0.1.0"
@@ -34,12 +35,14 @@ _HOMES = {
     "parking.lot": ("ParkingLot",),
     "environment": ("failure_policy",),
     "outage": ("Outage",),
-    "policy": ("Backoff", "Drop", "FailurePolicy", "Park"),
+    "backoff": ("Backoff",),
+    "policy": ("Drop", "FailurePolicy", "Park"),
     "processor": ("KeyedBatchProcessor",),
-    "record": ("Record",),
+    "record": ("PARTITION_KEY_HEADER", "Record"),
 }
 
 __all__ = [
+    "PARTITION_KEY_HEADER",
     "Backoff",
     "BadEvent",
     "BadRecord",

@@ -6,31 +6,38 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from shardlane.errors import SettingsError
-from shardlane.policy import FailurePolicy, OnFailure, park_unless_outage
+from shardlane.policy import FailurePolicy
+from shardlane.validation import check_choice
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
 
 
-def failure_policy(environ: Mapping[str, str]) -> OnFailure:
-    """What ``FAILURE_POLICY`` says, with the parking lot of ``PARKING_TABLE`` and
-    ``PARKING_CONSUMER``: the variables that the CDK construct ``KeyedConsumer`` sets, so that a
-    policy is changed where the mapping is declared.
+def failure_policy(environ: Mapping[str, str]) -> FailurePolicy:
+    """Build the failure policy from the variables that the ``KeyedConsumer`` construct sets.
 
-    Raises ``SettingsError`` naming the variable and what is allowed.
+    Args:
+        environ: The environment. ``FAILURE_POLICY`` must be ``stop``, ``park`` or ``drop``.
+            ``park`` also requires ``PARKING_TABLE`` and ``PARKING_CONSUMER``.
+
+    Raises:
+        SettingsError: A variable is missing or invalid.
+
+    Example:
+        ```python
+        processor = KeyedBatchProcessor(on_failure=failure_policy(os.environ))
+        ```
     """
-    policy = environ.get("FAILURE_POLICY")
-    if policy in ("stop", "drop"):
-        return FailurePolicy.stop() if policy == "stop" else FailurePolicy.drop()
+    if "FAILURE_POLICY" not in environ:
+        raise SettingsError("FAILURE_POLICY is not set; it must be 'stop', 'park' or 'drop'")
+    policy = check_choice("FAILURE_POLICY", environ["FAILURE_POLICY"], ("stop", "park", "drop"))
     if policy != "park":
-        said = "not set" if policy is None else repr(policy)
-        raise SettingsError(f"FAILURE_POLICY is {said}; allowed: stop, park, drop")
+        return FailurePolicy.stop() if policy == "stop" else FailurePolicy.drop()
     lot = lot_of(environ)
     if lot is None:
-        raise SettingsError(
-            "PARKING_TABLE and PARKING_CONSUMER are not both set, and FAILURE_POLICY is park"
-        )
-    return park_unless_outage(lot)
+        missing = [name for name in ("PARKING_TABLE", "PARKING_CONSUMER") if not environ.get(name)]
+        raise SettingsError(f"{' and '.join(missing)} must be set when FAILURE_POLICY is 'park'")
+    return FailurePolicy.park(lot)
 
 
 def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:

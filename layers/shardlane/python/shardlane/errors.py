@@ -1,16 +1,6 @@
-"""What shardlane raises.
+"""The exceptions that shardlane raises.
 
-ShardlaneError
-├── SettingsError      a setting is missing or not allowed (also a ValueError)
-├── BadEvent           the invocation's event is not a batch that we can process (also a ValueError)
-├── BadRecord          one record cannot be read; it fails alone (also a ValueError)
-├── HandlerTimeout     a handler still ran when the invocation had to answer
-└── ParkingError       the parking lot cannot be used as it is set up
-    ├── StoreUnavailable   not now: throttled, in conflict, timed out; it may have happened
-    └── RedriveRefused     a redrive that is damaged or meant for another function
-
-``Drop``, ``Park`` and ``Outage`` (``policy``) are raised by handlers, to say what is to become of a
-record.
+Handlers raise ``Drop`` and ``Park`` (see ``policy``) and ``Outage`` (see ``outage``).
 """
 
 from __future__ import annotations
@@ -19,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-_NOT_NOW = (
+_TRANSIENT_CODES = (
     "Throttl|Throughput|(?<!Size)LimitExceeded|TooManyRequests|Internal|Unavailable|SlowDown|"
     "Transaction(Conflict|InProgress)"
 )
@@ -27,45 +17,47 @@ _NOT_NOW = (
 developer guide, "Error handling"; TransactWriteItems, "CancellationReasons")."""
 
 
-def is_passing(refusal: Mapping[str, Any]) -> bool:
-    """Whether the same call may succeed later; ``refusal`` is the ``response`` of botocore's
-    ``ClientError``."""
-    status = refusal.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-    said = [refusal.get("Error", {}), *refusal.get("CancellationReasons", [])]
-    return status >= 500 or any(re.search(_NOT_NOW, each.get("Code", "")) for each in said)
+def is_transient(response: Mapping[str, Any]) -> bool:
+    """Return whether a retry may succeed, given the ``response`` of a botocore ``ClientError``."""
+    status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+    errors = [response.get("Error", {}), *response.get("CancellationReasons", [])]
+    codes = (each.get("Code") or "" for each in errors)
+    return status >= 500 or any(re.search(_TRANSIENT_CODES, code) for code in codes)
+
+
+is_passing = is_transient
 
 
 class ShardlaneError(Exception):
-    """The root of everything that shardlane raises on its own account."""
+    """The base class of the errors that shardlane raises."""
 
 
 class SettingsError(ShardlaneError, ValueError):
-    """A setting is missing or has a value that is not allowed; the message names both."""
+    """A setting is missing or invalid. The message names the setting and its valid values."""
 
 
 class BadEvent(ShardlaneError, ValueError):
-    """The whole event is unusable. Nothing was started; the invocation fails with this error."""
+    """The event is not a Kinesis batch. No handler was called, and the invocation fails."""
 
 
 class BadRecord(ShardlaneError, ValueError):
-    """One record is unusable. The message never contains its payload or its key."""
+    """One record cannot be read. It fails on its own and is never classified as an outage."""
 
 
 class HandlerTimeout(ShardlaneError):
-    """What a record failed with whose handler was still running. It is taken for the record's own
-    fault: a policy for outages does not apply."""
+    """A handler was still running at the invocation's deadline. This is not an outage."""
 
 
 class ParkingError(ShardlaneError):
-    """The parking lot's table or permissions are not what they should be."""
+    """The parking lot cannot be used, for example because its table or a permission is missing."""
 
 
 class StoreUnavailable(ParkingError):
-    """A call of the parking store did not get through or did not come back.
+    """A request to the parking store was throttled, conflicted with another or timed out.
 
-    Repeat the same call: every write is conditional, so one that has happened already shows.
+    The request may have taken effect. Retrying is safe, because every write is conditional.
     """
 
 
 class RedriveRefused(ParkingError):
-    """The event asks for a redrive that is damaged, or of another function's parked keys."""
+    """A redrive event is malformed or is addressed to another consumer."""

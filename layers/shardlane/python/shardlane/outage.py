@@ -1,39 +1,211 @@
-"""Distinguishes an unavailable dependency from a bad record."""
+"""Distinguishes an unavailable dependency from a bad record.
+
+An exception is examined from the outside in. The first rule that recognizes it decides; if none
+does, the exceptions that it wraps are examined. Error codes come before class names, because
+database drivers raise ``OperationalError`` for lost connections and for invalid dates alike.
+No client library is imported.
+"""
 
 from __future__ import annotations
 
-import sys
+import errno
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
-from shardlane.errors import is_passing
+from shardlane.errors import BadRecord, HandlerTimeout, is_transient
+from shardlane.tracebacks import cause_of
+
+OutagePredicate = Callable[[Exception], bool | None]
+"""Returns True for an outage, False for a bad record, or None to apply the built-in rules."""
+
+_MAX_EXCEPTIONS = 10_000
+_MAX_DEPTH = 30
 
 
 class Outage(Exception):
-    """Something that the handler needs is away, and the record is not to blame.
+    """A dependency of the handler is unavailable; the record itself is not at fault.
 
-    As a key of ``on_failure`` it stands for time-outs and broken connections as well (classes named
-    as in ``_AWAY``, of Python or of any library), and for AWS's throttling and internal errors.
+    Raise it from a handler, or use it as a key of ``on_failure``. As a key, it also matches every
+    error that is classified as an outage, such as a timeout, a lost connection or HTTP 503.
+
+    Example:
+        ```python
+        on_failure = {Outage: FailurePolicy.stop(), Exception: FailurePolicy.park(lot)}
+        ```
     """
 
 
-_AWAY = {
-    "ConnectionError",
-    "ConnectionTimeout",
-    "HTTPClientError",
-    "NetworkError",
-    "OperationalError",
-    "RemoteProtocolError",
-    "Timeout",
-    "TimeoutError",
-    "TimeoutException",
-    "gaierror",
+def is_outage(error: Exception, predicates: Sequence[OutagePredicate] = ()) -> bool:
+    """Return whether ``error`` indicates an unavailable dependency.
+
+    ``predicates`` take precedence over the built-in rules at each level of wrapping.
+    """
+    return bool(_classify(error, (*predicates, _by_built_in_rules), set(), 0))
+
+
+def _classify(
+    error: Exception, rules: Sequence[OutagePredicate], seen: set[int], depth: int
+) -> bool | None:
+    if id(error) in seen or len(seen) >= _MAX_EXCEPTIONS or depth > _MAX_DEPTH:
+        return None
+    seen.add(id(error))
+    for rule in rules:
+        if (verdict := rule(error)) is not None:
+            return bool(verdict)
+    verdicts = {_classify(each, rules, seen, depth + 1) for each in _wrapped(error)} - {None}
+    if verdicts:
+        # A group with an outage and a data error is an outage until only the data error remains.
+        return True in verdicts
+    # Without a code from the server, a DB-API driver failed to reach it.
+    return "OperationalError" in _class_names(error) or None
+
+
+def _wrapped(error: Exception) -> Iterator[Exception]:
+    # SQLAlchemy has ``orig``, urllib and urllib3 have ``reason``, and requests uses ``args``.
+    found = [_attribute(error, "orig"), _attribute(error, "reason"), *error.args, cause_of(error)]
+    if isinstance(error, ExceptionGroup):
+        found += error.exceptions
+    return (each for each in found if isinstance(each, Exception))
+
+
+def _by_built_in_rules(error: Exception) -> bool | None:
+    if isinstance(error, Outage | BadRecord | HandlerTimeout):
+        return isinstance(error, Outage)
+    for rule in (_aws, _mysql, _sqlstate, _sqlite, _redis, _http, _connection):
+        try:
+            verdict = rule(error)
+        except Exception:  # An application's exception may use these attributes for anything.
+            continue
+        if verdict is not None:
+            return verdict
+    return None
+
+
+def _aws(error: Exception) -> bool | None:
+    response = _attribute(error, "response")
+    if "ClientError" not in _class_names(error) or not isinstance(response, Mapping):
+        return None
+    return (
+        is_transient(response)
+        or response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _TRANSIENT_CLIENT_STATUSES
+        or response.get("Error", {}).get("Code", "").startswith(_AWS_OUTAGES)
+    )
+
+
+_AWS_OUTAGES = ("DatabaseResuming", "ExpiredToken", "RequestExpired", "RequestTimeout")
+
+_MYSQL_OUTAGES = {
+    *(2002, 2003, 2005, 2006, 2012, 2013, 2026, 2055),  # The client cannot reach the server.
+    *(1042, 1043, 1152, 1154, 1156, 1158, 1159, 1160, 1161, 1184, 1927, 4031),  # Connection lost.
+    *(1047, 1053, 1077, 1079, 1080),  # The server is starting or stopping.
+    *(1021, 1037, 1040, 1041, 1114, 1135, 1203, 1226),  # No disk space, memory or connections.
+    *(1044, 1045, 1049, 1129, 1130),  # The login is rejected.
+    *(1205, 1213, 1317, 1969, 3024, 3572),  # Lock conflicts and statement timeouts.
+    *(1290, 1792, 1836),  # Read-only, as after a failover.
 }
-"""botocore, requests, httpx, redis, psycopg, SQLAlchemy and others call them so, and few of theirs
-are Python's own. Not ``TransportError``: OpenSearch's is also the root of what it says of a bad
-document."""
 
 
-def is_outage(error: Exception) -> bool:
-    if not _AWAY.isdisjoint(each.__name__ for each in type(error).__mro__):
+def _mysql(error: Exception) -> bool | None:
+    if not _is_from(error, "pymysql", "MySQLdb", "mysql", "mariadb", "asyncmy"):
+        return None
+    number = _attribute(error, "errno") or next(iter(error.args), None)
+    if number == 0 and "InterfaceError" in _class_names(error):
+        return True  # The connection was lost during an earlier statement.
+    return number in _MYSQL_OUTAGES if isinstance(number, int) and number > 0 else None
+
+
+_SQLSTATE_OUTAGES = (
+    "08",  # Connection exceptions.
+    *("28", "3D000"),  # The login is rejected.
+    *("53", "57", "58"),  # Insufficient resources, operator intervention, system errors.
+    *("40001", "40003", "40P01", "55006", "55P03"),  # Conflicts with other transactions.
+    *("25P03", "25P04", "HYT"),  # Timeouts.
+    "25006",  # Read-only, as after a failover.
+)
+
+
+def _sqlstate(error: Exception) -> bool | None:
+    if _attribute(error, "connection_invalidated") is True:  # SQLAlchemy
         return True
-    aws = sys.modules.get("botocore.exceptions")  # if nobody has imported it, it is none of theirs
-    return aws is not None and isinstance(error, aws.ClientError) and is_passing(error.response)
+    state = _attribute(error, "sqlstate") or _attribute(error, "pgcode")
+    if state is None and error.args and _is_from(error, "pg8000", "pyodbc"):
+        state = error.args[0].get("C") if isinstance(error.args[0], dict) else error.args[0]
+    if isinstance(state, str) and len(state) == 5:
+        return state.startswith(_SQLSTATE_OUTAGES)
+    if "InterfaceError" in _class_names(error) and _attribute(error, "orig") is None:
+        return bool(re.search("connection (already|is) closed|network error", str(error))) or None
+    return None
+
+
+def _sqlite(error: Exception) -> bool | None:
+    name = _attribute(error, "sqlite_errorname")
+    outages = "SQLITE_(BUSY|CANTOPEN|CORRUPT|FULL|IOERR|LOCKED|NOMEM|PROTOCOL|READONLY)"
+    return bool(re.match(outages, name)) if isinstance(name, str) else None
+
+
+def _redis(error: Exception) -> bool | None:
+    if not _is_from(error, "redis", "valkey"):
+        return None
+    classes = {"ClusterError", "OutOfMemoryError", "ReadOnlyError", "TryAgainError"}
+    # Inside a pipeline, the client puts a description of the command before the server's reply.
+    reply = re.search("(^|caused error: )(BUSY|MISCONF|NOREPLICAS) ", str(error))
+    return bool(reply or classes & _class_names(error)) or None
+
+
+_TRANSIENT_CLIENT_STATUSES = (408, 425, 429)
+_PERMANENT_SERVER_STATUSES = (501, 505)
+
+
+def _http(error: Exception) -> bool | None:
+    for holder in (error, _attribute(error, "response")):
+        for name in ("status_code", "status", "http_status"):
+            status = _attribute(holder, name)
+            if isinstance(status, int) and 400 <= status < 500:
+                return status in _TRANSIENT_CLIENT_STATUSES
+            if isinstance(status, int) and 500 <= status < 600:
+                return status not in _PERMANENT_SERVER_STATUSES
+    if "ResponseError" in _class_names(error) and _is_from(error, "urllib3"):
+        return "error responses" in str(error)  # Statuses that the application chose to retry.
+    return None
+
+
+# Few libraries derive from Python's own ConnectionError and TimeoutError, so classes are matched
+# by name. TransportError is absent: in OpenSearch's client it also covers invalid documents.
+_CONNECTION_CLASSES = {
+    *("ConnectionError", "ConnectionFailure", "ConnectionTimeout", "NetworkError", "ProxyError"),
+    *("Timeout", "TimeoutError", "TimeoutException", "ServiceUnavailable"),
+    *("BadStatusLine", "IncompleteRead", "IncompleteReadError", "SSLError", "gaierror"),
+    *("HTTPClientError", "CredentialRetrievalError", "NoCredentialsError"),  # botocore
+    *("ChunkedEncodingError", "EmptyPoolError"),  # requests, urllib3
+    *("ClientConnectionError", "ClientPayloadError"),  # aiohttp
+    "RemoteProtocolError",  # httpx
+    "DisconnectionError",  # SQLAlchemy
+    "SMTPServerDisconnected",
+}
+_SYSTEM_OUTAGES = {
+    *(errno.EADDRNOTAVAIL, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENOTCONN),
+    *(errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH),
+    *(errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOSPC),
+}
+
+
+def _connection(error: Exception) -> bool | None:
+    if isinstance(error, OSError) and error.errno in _SYSTEM_OUTAGES:
+        return True
+    return bool(_CONNECTION_CLASSES & _class_names(error)) or None
+
+
+def _class_names(error: Exception) -> set[str]:
+    return {each.__name__ for each in type(error).__mro__}
+
+
+def _is_from(error: Exception, *packages: str) -> bool:
+    return any(each.__module__.partition(".")[0] in packages for each in type(error).__mro__)
+
+
+def _attribute(holder: object, name: str) -> Any:
+    try:
+        return getattr(holder, name, None)
+    except Exception:  # Some clients have properties that raise until they are set.
+        return None

@@ -1,77 +1,81 @@
-"""What becomes of a record whose handler failed: bounded attempts, then stop, park or drop."""
+"""Decides what happens to a record whose handler failed: retry, then stop, park or drop."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
+from shardlane.backoff import Backoff as Backoff
 from shardlane.errors import SettingsError
-from shardlane.outage import Outage, is_outage
+from shardlane.outage import Outage, OutagePredicate, is_outage
+from shardlane.tracebacks import (
+    MAX_REASON_CHARACTERS,
+    MAX_TRACEBACK_BYTES,
+    TracebackLimiter,
+    one_line,
+    traceback_of,
+)
+from shardlane.tracebacks import reason_of as reason_of
+from shardlane.validation import check_callable, check_choice, check_integer, invalid
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
+else:
+
+    def __getattr__(name):
+        if name not in ("failure_policy", "MOST_REASON_CHARACTERS"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from shardlane.compat import policy_attribute
+
+        return policy_attribute(name)
 
 
-@dataclass(frozen=True, slots=True)
-class Backoff:
-    """Waits between attempts on one record, in milliseconds.
-
-    Full jitter (AWS Architecture Blog, "Exponential Backoff And Jitter"): a wait is drawn evenly
-    between 0 and the bound, so that retries of many sandboxes do not arrive together.
-    """
-
-    first_ms: float = 100.0
-    """Bound of the first wait: a short hiccup of a dependency is over by then."""
-    factor: float = 2.0
-    most_ms: float = 5_000.0
-    """Bound of every wait: a shard waits behind this record."""
-
-    def __post_init__(self) -> None:
-        if self.first_ms < 0 or self.most_ms < self.first_ms:
-            raise SettingsError(
-                f"Backoff(first_ms={self.first_ms}, most_ms={self.most_ms}): "
-                "allowed is 0 <= first_ms <= most_ms"
-            )
-        if self.factor < 1:
-            raise SettingsError(f"Backoff(factor={self.factor}): allowed is 1 or more")
-
-    def bound_ms(self, failures: int) -> float:
-        """The longest wait after ``failures`` failed attempts (1, 2, …)."""
-        # The exponent is capped so that no number of attempts overflows a float.
-        return min(self.most_ms, self.first_ms * self.factor ** min(failures - 1, 64))
-
-    def wait_ms(self, failures: int, draw: float) -> float:
-        """The wait after ``failures`` failed attempts; ``draw`` is random in [0, 1)."""
-        return self.bound_ms(failures) * draw
+_DEFAULT_BACKOFF = Backoff()
 
 
 class Outcome(Exception):
-    """Raised by a handler to settle its record at once, without further attempts."""
+    """Raised by a handler to settle its record immediately, without further attempts."""
 
     def __init__(self, reason: str) -> None:
-        """``reason`` is stored and logged: it must hold neither payload nor key."""
         if not reason:
-            raise ValueError(f"{type(self).__name__} needs a reason: say why, in a few words")
+            raise ValueError(f"{type(self).__name__} needs a reason, got {reason!r}")
         super().__init__(reason)
         self.reason = reason
 
 
 class Drop(Outcome):
-    """The record is to be forgotten: counted and logged, never handled again."""
+    """Raise this from a handler to discard the record. It is logged and counted, not retried.
+
+    Args:
+        reason: Non-empty text. It is always logged, so keep personal data out of it.
+
+    Example:
+        ```python
+        raise Drop("test order")
+        ```
+    """
 
 
 class Park(Outcome):
-    """The record is to be parked now, and its key with it. Without a parking lot it fails."""
+    """Raise this from a handler to park the record and its key without further attempts.
 
+    If no policy has a parking lot, the record stays unsettled and is delivered again.
 
-MOST_REASON_CHARACTERS = 300
-"""A reason is for reading in a log line or a table; a stack of a thousand frames is not."""
+    Args:
+        reason: Non-empty text. It is always logged and stored, so keep personal data out of it.
+
+    Example:
+        ```python
+        raise Park("unknown currency")
+        ```
+    """
 
 
 class Action(Enum):
-    """The end of a record that failed for good, and ``RETRY`` on the way there."""
+    """The next step for a record after a failed attempt."""
 
     RETRY = "retry"
     STOP = "stop"
@@ -80,136 +84,224 @@ class Action(Enum):
 
 
 class Verdict(NamedTuple):
-    """What is to be done about one failed attempt."""
+    """The decision about one failed attempt."""
 
     action: Action
     reason: str
     wait_ms: float = 0.0
-    """Before the next attempt, if the action is ``RETRY``."""
+    """The delay before the next attempt, if the action is ``RETRY``."""
     too_many_fail: bool = False
-    """Whether the record stays only because so many keys fail."""
+    """Whether the record stays unsettled only because too many keys are failing."""
+    outage: bool = False
+    """Whether the error is classified as an outage."""
 
 
 @dataclass(frozen=True, slots=True)
 class FailurePolicy:
-    """Made by ``stop``, ``park`` or ``drop``. ``attempts`` counts the first one."""
+    """How often a failing record is attempted, and what happens after the last attempt.
+
+    Create a policy with ``stop``, ``park`` or ``drop``. All three accept these arguments.
+
+    Args:
+        attempts: The number of attempts, including the first.
+        backoff: The delays between attempts.
+        is_outage: A function that receives an exception and returns True for an outage, False
+            for a bad record, or None to apply the built-in rules.
+
+    Raises:
+        SettingsError: An argument is invalid.
+
+    Example:
+        ```python
+        lot = ParkingLot(table="parking", consumer="billing")
+        processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
+        ```
+    """
 
     action: Action
     attempts: int
     backoff: Backoff
     lot: ParkingLot | None = None
     max_new_keys: int | None = None
+    is_outage: OutagePredicate | None = None
 
     def __post_init__(self) -> None:
-        if self.attempts < 1:
-            raise SettingsError(f"attempts={self.attempts}: allowed is 1 or more")
-        if self.max_new_keys is not None and self.max_new_keys < 0:
-            raise SettingsError(f"max_new_keys={self.max_new_keys}: allowed is 0 or more")
+        check_integer("attempts", self.attempts, 1)
+        if not callable(getattr(self.backoff, "wait_ms", None)):
+            raise invalid("backoff", "a Backoff", self.backoff)
+        if self.max_new_keys is not None:
+            check_integer("max_new_keys", self.max_new_keys, 0)
+        if self.is_outage is not None:
+            check_callable("is_outage", self.is_outage)
+        if isinstance(self.is_outage, type):
+            raise invalid("is_outage", "a function, not a class", self.is_outage)
 
     @classmethod
-    def stop(cls, attempts: int = 1, backoff: Backoff = Backoff()) -> FailurePolicy:
-        """Leave the record unfinished: Lambda delivers it and all later ones again."""
-        return cls(Action.STOP, attempts, backoff)
+    def stop(
+        cls,
+        attempts: int = 1,
+        backoff: Backoff = _DEFAULT_BACKOFF,
+        *,
+        is_outage: OutagePredicate | None = None,
+    ) -> FailurePolicy:
+        """Leave the record unsettled. The checkpoint does not pass it, so it is delivered again."""
+        return cls(Action.STOP, attempts, backoff, is_outage=is_outage)
 
     @classmethod
     def park(
         cls,
         lot: ParkingLot,
         attempts: int = 3,
-        backoff: Backoff = Backoff(),
+        backoff: Backoff = _DEFAULT_BACKOFF,
         max_new_keys: int | None = None,
+        *,
+        is_outage: OutagePredicate | None = None,
     ) -> FailurePolicy:
-        """Park the record in ``lot``, and its key with it, so that only this key waits.
+        """Store the record and later records of its key in ``lot``, so that only this key waits.
 
-        ``max_new_keys``: how many keys of one invocation may fail before it looks like an outage
-        and the policy is ``stop``; default the larger of 5 and 30 % of its keys.
+        Args:
+            lot: The parking lot.
+            max_new_keys: The maximum number of keys that one invocation parks. By default there
+                is no fixed limit, and parking slows down while no record succeeds.
         """
         if not callable(getattr(lot, "open", None)):
-            raise SettingsError(
-                f"FailurePolicy.park({lot!r}): allowed is a ParkingLot(table=…, consumer=…)"
-            )
-        return cls(Action.PARK, attempts, backoff, lot, max_new_keys)
+            raise invalid("lot", "a ParkingLot(table=…, consumer=…)", lot)
+        return cls(Action.PARK, attempts, backoff, lot, max_new_keys, is_outage)
 
     @classmethod
-    def drop(cls, attempts: int = 1, backoff: Backoff = Backoff()) -> FailurePolicy:
-        """Forget the record, counted and logged."""
-        return cls(Action.DROP, attempts, backoff)
+    def drop(
+        cls,
+        attempts: int = 1,
+        backoff: Backoff = _DEFAULT_BACKOFF,
+        *,
+        is_outage: OutagePredicate | None = None,
+    ) -> FailurePolicy:
+        """Log, count and discard the record.
+
+        During an outage the record stays unsettled instead, unless ``on_failure`` assigns this
+        policy to ``Outage`` or to a more specific exception class than ``Exception``.
+        """
+        return cls(Action.DROP, attempts, backoff, is_outage=is_outage)
 
 
 OnFailure = FailurePolicy | Mapping[type[Exception], FailurePolicy]
-"""One policy, or one for each exception class, of which ``Exception`` is the default."""
+"""One policy, or a policy per exception class with ``Exception`` as the default."""
 
 
 def park_unless_outage(lot: ParkingLot, attempts: int = 3) -> OnFailure:
-    """In an outage everything waits until it is over."""
+    """Return policies that park bad records and pause the whole shard during an outage."""
     return {Outage: FailurePolicy.stop(attempts), Exception: FailurePolicy.park(lot, attempts)}
 
 
-_ALLOWED = (
-    "FailurePolicy.stop(), .park(ParkingLot(…)) or .drop(), or a mapping from exception classes to "
-    "these"
-)
-
-
 class Policies:
-    """The policies of one processor, looked up by the nearest class of an exception."""
+    """The policies of one consumer, looked up by the nearest class of an exception."""
 
-    def __init__(self, on_failure: OnFailure) -> None:
-        if isinstance(on_failure, FailurePolicy):
-            on_failure = {Exception: on_failure}
-        if not isinstance(on_failure, Mapping) or not all(
-            isinstance(each, FailurePolicy) for each in on_failure.values()
-        ):
-            raise SettingsError(f"on_failure={on_failure!r}: allowed is {_ALLOWED}")
-        if Exception not in on_failure:
-            raise SettingsError(
-                "on_failure has no default: add an entry for Exception to the mapping"
-            )
-        self._by_class = dict(on_failure)
-        parking = [each for each in self._by_class.values() if each.lot is not None]
+    def __init__(self, on_failure: OnFailure, *, error_messages: bool = True) -> None:
+        self.error_messages = check_choice("error_messages", error_messages, (True, False))
+        self._by_class = _by_class(on_failure)
+        policies = self._by_class.values()
+        parking = [each for each in policies if each.lot is not None]
         if len({id(each.lot) for each in parking}) > 1:
-            raise SettingsError("on_failure parks in several lots: a processor has one")
+            raise SettingsError("on_failure must use one ParkingLot object, got several lots")
         self.lot = parking[0].lot if parking else None
-        self.gives_up = any(
-            each.action in (Action.PARK, Action.DROP) for each in self._by_class.values()
-        )
+        self.gives_up = any(each.action in (Action.PARK, Action.DROP) for each in policies)
         """Whether a record may be settled without having been handled."""
-        bounds = [each.max_new_keys for each in parking if each.max_new_keys is not None]
-        self.max_new_keys = min(bounds, default=None)
+        limits = [each.max_new_keys for each in parking if each.max_new_keys is not None]
+        self.max_new_keys = min(limits, default=None)
+        self._predicates = [self._guarded(each.is_outage) for each in policies if each.is_outage]
+
+    def is_outage(self, error: Exception) -> bool:
+        """Classify an error with the user's predicates and the built-in rules."""
+        return not isinstance(error, Outcome) and is_outage(error, self._predicates)
 
     def of(self, error: Exception) -> FailurePolicy:
+        """Return the policy that applies to ``error``."""
+        return self._lookup(error, self.is_outage(error))
+
+    def judge(
+        self,
+        error: Exception,
+        failures: int,
+        draw: float,
+        *,
+        last: bool = False,
+        first: Exception | None = None,
+    ) -> Verdict:
+        """Decide about a record's failed attempt number ``failures`` (1, 2, …).
+
+        ``last`` rules out a retry, ``first`` is the first attempt's error, and ``draw`` is random
+        in [0, 1).
+        """
+        if isinstance(error, Drop | Park):
+            reason = self._with_first(one_line(error.reason), error, first)
+            if isinstance(error, Drop):
+                return Verdict(Action.DROP, reason)
+            if self.lot is None:
+                return Verdict(Action.STOP, f"not parked because there is no lot: {reason}")
+            return Verdict(Action.PARK, reason)
+        outage = self.is_outage(error)
+        policy, reason = self._lookup(error, outage), self.reason(error, first)
+        if failures < policy.attempts and not last:
+            wait_ms = policy.backoff.wait_ms(failures, draw)
+            return Verdict(Action.RETRY, reason, wait_ms, outage=outage)
+        return Verdict(policy.action, reason, outage=outage)
+
+    def reason(self, error: BaseException, first: BaseException | None = None) -> str:
+        """Describe an error in one line, with the ``first`` attempt's error if that differs."""
+        messages = self.error_messages or isinstance(error, Outcome)
+        return self._with_first(reason_of(error, messages=messages), error, first)
+
+    def traceback(self, error: BaseException, first: BaseException | None = None) -> str:
+        """Return an error's traceback, after that of the ``first`` attempt if that differs."""
+        if first is None or reason_of(first) == reason_of(error):
+            return traceback_of(error, messages=self.error_messages)
+        layout = "First attempt:\n{}\nLast attempt:\n{}"
+        half, messages = (MAX_TRACEBACK_BYTES - len(layout)) // 2, self.error_messages
+        return layout.format(
+            *(traceback_of(each, messages=messages, max_bytes=half) for each in (first, error))
+        )
+
+    def _with_first(self, reason: str, error: BaseException, first: BaseException | None) -> str:
+        if first is None or self.reason(first) == self.reason(error):
+            return reason
+        suffix = f" (first attempt: {one_line(self.reason(first), MAX_REASON_CHARACTERS // 2)})"
+        return one_line(reason, MAX_REASON_CHARACTERS - len(suffix)) + suffix
+
+    def _lookup(self, error: Exception, outage: bool) -> FailurePolicy:
         nearest = next(each for each in type(error).__mro__ if each in self._by_class)
-        if nearest is Exception and Outage in self._by_class and is_outage(error):
+        if nearest is Exception and outage and Outage in self._by_class:
             nearest = Outage
         return self._by_class[nearest]
 
-    def judge(self, error: Exception, failures: int, draw: float, *, last: bool = False) -> Verdict:
-        """The verdict on the ``failures``-th failed attempt (1, 2, …) of a record; with ``last``
-        there is no other one. ``draw`` is random in [0, 1), for the wait."""
-        if isinstance(error, Drop):
-            return Verdict(Action.DROP, _line(error.reason))
-        if isinstance(error, Park):
-            reason = _line(error.reason)
-            if self.lot is None:
-                return Verdict(Action.STOP, f"to be parked, but there is no lot: {reason}")
-            return Verdict(Action.PARK, reason)
-        policy, reason = self.of(error), reason_of(error)
-        if failures < policy.attempts and not last:
-            return Verdict(Action.RETRY, reason, policy.backoff.wait_ms(failures, draw))
-        return Verdict(policy.action, reason)
+    def _guarded(self, predicate: OutagePredicate) -> OutagePredicate:
+        """Wrap a predicate so that the built-in rules apply when it raises."""
+        limiter = TracebackLimiter()
+
+        def classify(error: Exception) -> bool | None:
+            try:
+                return predicate(error)
+            except Exception as failure:
+                if limiter.admits(failure):
+                    message = "is_outage raised an exception, so the built-in rules apply\n%s"
+                    logging.getLogger("shardlane").warning(message, self.traceback(failure))
+                return None
+
+        return classify
 
 
-def reason_of(error: BaseException) -> str:
-    """One line about an error, short enough for a log."""
-    text, name = _line(error), type(error).__name__
-    return _line(f"{name}: {text}" if text else name)
-
-
-def _line(said: object) -> str:
-    """One short line, whatever was said: a reason that is no text, or too long for the lot's
-    table, must not keep its record from being parked."""
-    try:
-        line = " ".join(str(said).split())
-    except Exception as error:  # somebody else's __str__
-        line = f"{type(error).__name__} when it was asked what it says"
-    return line if len(line) <= MOST_REASON_CHARACTERS else line[: MOST_REASON_CHARACTERS - 1] + "…"
+def _by_class(on_failure: OnFailure) -> dict[type[Exception], FailurePolicy]:
+    if isinstance(on_failure, FailurePolicy):
+        on_failure = {Exception: on_failure}
+    if not isinstance(on_failure, Mapping) or not all(
+        isinstance(kind, type) and isinstance(policy, FailurePolicy)
+        for kind, policy in on_failure.items()
+    ):
+        expected = "FailurePolicy.stop(), .park(lot), .drop() or a dict of them by exception class"
+        raise invalid("on_failure", expected, on_failure)
+    if Exception not in on_failure:
+        raise SettingsError("on_failure has no default: add an entry for Exception to the mapping")
+    by_class, default = dict(on_failure), on_failure[Exception]
+    if default.action is Action.DROP:
+        # Dropping cannot be undone, so it applies to outages only on explicit request.
+        by_class.setdefault(Outage, FailurePolicy.stop(default.attempts, default.backoff))
+    return by_class

@@ -5,11 +5,15 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from collections.abc import Callable, Mapping
+import zlib
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from shardlane.errors import BadRecord
+from shardlane.tracebacks import validation_summary
+from shardlane.validation import check_integer
 
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import (
@@ -29,6 +33,16 @@ RawRecord = Mapping[str, Any]
 OURS: Final = "shardlane"
 """The field of an entry that holds what we add to a redriven record; the service's have none."""
 
+PARTITION_KEY_HEADER: Final = "partition-key"
+"""The name of the partition key in ``Record.headers``."""
+SEQUENCE_NUMBER_HEADER: Final = "kinesis-sequence-number"
+SHARD_ID_HEADER: Final = "kinesis-shard-id"
+
+MAX_GUNZIPPED_BYTES: Final = 64 * 1024 * 1024
+"""One megabyte of gzip can expand to a gigabyte, more than most functions have."""
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_GUNZIP_CHUNK_BYTES: Final = 16 * 1024
+
 from_base64 = binascii.a2b_base64
 """With ``strict_mode=True`` always: the lenient decoder turns garbage into b"" and the record
 counts as handled."""
@@ -36,7 +50,7 @@ counts as handled."""
 
 def _load_data(event: RawRecord) -> bytes:
     encoded = event["kinesis"].get("data")
-    if not isinstance(encoded, str):
+    if not isinstance(encoded, str | bytes):
         raise BadRecord(f"kinesis.data is {type(encoded).__name__}, not a base64 string")
     try:
         return from_base64(encoded, strict_mode=True)
@@ -45,7 +59,7 @@ def _load_data(event: RawRecord) -> bytes:
 
 
 def _load_arrival_ms(event: RawRecord) -> int:
-    seconds = event["kinesis"].get("approximateArrivalTimestamp")
+    seconds = event.get("kinesis", {}).get("approximateArrivalTimestamp")
     try:
         return round(float(seconds) * 1000)
     except (TypeError, ValueError, OverflowError) as error:
@@ -70,27 +84,20 @@ def _load_stream(event: RawRecord) -> str:
     return rest.partition("/")[0]
 
 
-def _load_sub_sequence_number(event: RawRecord | None) -> int:
-    # A record of an aggregate that comes back from the parking lot stands alone.
-    ours = event.get(OURS) if event is not None else None
-    return int(ours.get("sub_sequence_number", 0)) if isinstance(ours, dict) else 0
-
-
-LOADERS: Mapping[str, Callable[[Any], Any]] = {
-    "arrival_ms": _load_arrival_ms,
-    "data": _load_data,
-    "shard_id": _load_shard_id,
-    "stream": _load_stream,
-    "source_arn": lambda event: "" if event is None else str(event.get("eventSourceARN", "")),
-    "sub_sequence_number": _load_sub_sequence_number,
-    "value": lambda event: None,
-}
+def sub_sequence_number_of(entry: RawRecord) -> int:
+    """Return the position of an entry within the aggregate that it was extracted from, or 0."""
+    number = entry.get("kinesis", {}).get("subSequenceNumber", 0)  # Written by aws-kinesis-agg.
+    if OURS in entry and isinstance(entry[OURS], dict):
+        number = entry[OURS].get("sub_sequence_number", number)
+    if type(number) is int:
+        return number if number > 0 else 0
+    return int(number) if isinstance(number, str) and number.isdecimal() else 0
 
 
 def entry_of(record: Record) -> RawRecord:
-    """The entry that brings ``record`` back."""
-    key = record.partition_key
-    return {
+    """Build the entry of a Lambda event from a record's fields."""
+    key, arn = record.partition_key, record.source_arn.split(":")
+    entry = {
         "kinesis": ({} if key is None else {"partitionKey": key})
         | {
             "kinesisSchemaVersion": "1.0",
@@ -103,10 +110,54 @@ def entry_of(record: Record) -> RawRecord:
         "eventID": f"{record.shard_id}:{record.sequence_number}",
         "eventName": "aws:kinesis:record",
         "invokeIdentityArn": "",
-        "awsRegion": record.source_arn.split(":")[3] if record.source_arn else "",
+        "awsRegion": arn[3] if len(arn) > 3 else "",
         # With no ARN on record, one that still names the stream.
         "eventSourceARN": record.source_arn or f"arn:aws:kinesis:::stream/{record.stream}",
-    } | ({OURS: {"sub_sequence_number": sub}} if (sub := record.sub_sequence_number) else {})
+    }
+    return _numbered(entry, record.sub_sequence_number) if record.sub_sequence_number else entry
+
+
+def _numbered(entry: RawRecord, sub_sequence_number: int) -> RawRecord:
+    """Copy an entry, adding its sub-sequence number and making its ``eventID`` unique.
+
+    Number 0 keeps the plain ID. The parking table does not record whether a record was the first
+    of an aggregate, and the ID must be the same in a redrive.
+    """
+    ours = entry[OURS] if isinstance(entry.get(OURS), dict) else {}
+    numbered = {**entry, OURS: {**ours, "sub_sequence_number": sub_sequence_number}}
+    if isinstance(event_id := entry.get("eventID"), str):
+        plain = event_id.removesuffix(f".{sub_sequence_number_of(entry)}")
+        numbered["eventID"] = f"{plain}.{sub_sequence_number}" if sub_sequence_number else plain
+    return numbered
+
+
+_ENTRY_FIELDS = {
+    *("awsRegion", "eventID", "eventName", "eventSource", "eventSourceARN", "eventVersion"),
+    *("invokeIdentityArn", "kinesis", OURS),
+}
+_KINESIS_FIELDS = {
+    *("approximateArrivalTimestamp", "data", "encryptionType", "kinesisSchemaVersion"),
+    *("partitionKey", "sequenceNumber"),
+}
+
+
+def has_custom_entry(record: Record) -> bool:
+    """Return whether the function added fields to the entry that ``entry_of`` cannot rebuild."""
+    entry = record._event
+    return entry is not None and not (
+        _ENTRY_FIELDS.issuperset(entry) and _KINESIS_FIELDS.issuperset(entry.get("kinesis", ()))
+    )
+
+
+def entry_json(record: Record) -> bytes:
+    """Serialize a record's entry. Bytes, such as aws-kinesis-agg's base64 data, become text."""
+
+    def convert(value: object) -> object:
+        if isinstance(value, bytes | bytearray):
+            return value.decode("utf-8", "surrogateescape")
+        return dict(value) if isinstance(value, Mapping) else str(value)
+
+    return json.dumps(record.to_event(), default=convert).encode()
 
 
 def own_key(sequence_number: str, sub_sequence_number: int = 0) -> str:
@@ -126,28 +177,47 @@ _FIELDS = (
 """What makes two records equal."""
 
 
-class Record:
-    """A frozen view of one record. Two of them are equal if place and content are."""
+class Record(Mapping[str, Any]):
+    """One record of a stream, as a handler receives it.
 
-    __slots__ = ("_event", *_FIELDS, "source_arn", "value")
+    A record also has the interface of Powertools' ``KinesisStreamRecord``: ``record.kinesis``,
+    ``record.event_id``, ``record["eventID"]`` and so on. Its fields are read-only. Two records are
+    equal if their positions and contents are equal. To construct one in a test, pass the fields
+    as keyword arguments.
+
+    Raises:
+        BadRecord: A field that is malformed in the event raises when it is read.
+
+    Example:
+        ```python
+        def handle(record: Record) -> None:
+            save(record.partition_key, record.json())
+        ```
+    """
+
+    __slots__ = ("__dict__", "__weakref__", "_event", *_FIELDS, "source_arn", "value")
 
     stream: str
-    """The stream's name."""
+    """The name of the stream."""
     shard_id: str
-    """Repeats across streams, e.g. ``shardId-000000000000``."""
+    """The shard, for example ``shardId-000000000000``. It is unique only within a stream."""
     sequence_number: str
-    """Decimal digits; compare as integers. The outer number for a record of an aggregate."""
+    """Decimal digits; compare them as integers. The records of an aggregate share one number."""
     sub_sequence_number: int
-    """Place within an aggregated record, 0 for a plain one."""
+    """The position within an aggregate, or 0 for a record that was not aggregated."""
     partition_key: str | None
-    """None where the stream spreads its records itself and producers name no key."""
+    """The partition key, or None if the producer did not specify one."""
     data: bytes
+    """The payload, decoded from base64."""
     arrival_ms: int
-    """The service's ``ApproximateArrivalTimestamp`` in epoch milliseconds; may go backwards."""
+    """``ApproximateArrivalTimestamp`` in epoch milliseconds. It does not always increase."""
     source_arn: str
-    """The ARN that the mapping reads, a stream's or a registered consumer's; "" if unknown."""
+    """The ARN of the stream or the registered consumer, or an empty string if it is unknown."""
     value: Any
-    """The data as the processor's ``model=``; None without a model."""
+    """The payload parsed with the processor's ``model``, or None if there is no model."""
+
+    _event: RawRecord | None
+    _order_key: str | None = None
 
     def __init__(
         self,
@@ -160,6 +230,7 @@ class Record:
         arrival_ms: int,
         sub_sequence_number: int = 0,
         source_arn: str = "",
+        order_key: str | None = None,
     ) -> None:
         _SET["_event"](self, None)
         _SET["stream"](self, stream)
@@ -171,26 +242,28 @@ class Record:
         _SET["arrival_ms"](self, arrival_ms)
         _SET["source_arn"](self, source_arn)
         _SET["value"](self, None)
+        if order_key is not None:
+            self.with_order_key(order_key)
 
     @staticmethod
     def from_event(event: Any) -> Record:
-        """The view of one entry of a Lambda event; the rarer fields are read when used.
-
-        Data that is not base64 is no error here: reading it is, for this record alone.
-        """
-        record, kinesis = _new(_OfEvent), event["kinesis"]
+        """Create a record from one entry of a Lambda event's ``Records``."""
+        kinesis = event["kinesis"]
+        try:
+            record = _new(_OfEvent)
+            _set_data(record, from_base64(kinesis["data"], strict_mode=True))
+        except (KeyError, TypeError, ValueError):
+            record = _new(_WithMalformedData)
+        if ("subSequenceNumber" in kinesis or OURS in event) and sub_sequence_number_of(event):
+            event = _numbered(event, sub_sequence_number_of(event))
         key = kinesis.get("partitionKey")
         _set_event(record, event)
         _set_sequence_number(record, kinesis["sequenceNumber"])
         _set_partition_key(record, key if type(key) is str else None)
-        try:
-            _set_data(record, from_base64(kinesis["data"], strict_mode=True))
-        except (KeyError, TypeError, ValueError):
-            return record  # the slot stays empty; its loader says what is wrong
         return record
 
     def inner(self, sub_sequence_number: int, partition_key: str, data: bytes) -> Record:
-        """A record of the aggregate that this record is."""
+        """Create one of the user records that this aggregate contains."""
         return Record(
             stream=self.stream,
             shard_id=self.shard_id,
@@ -202,68 +275,170 @@ class Record:
             source_arn=self.source_arn,
         )
 
-    def with_value(self, value: Any) -> Record:
-        """This record, carrying its data as a model."""
-        _SET["value"](self, value)
+    def with_value(self, value: Any) -> Self:
+        """Set ``value`` in place and return this record."""
+        object.__setattr__(self, "value", value)
+        return self
+
+    def with_order_key(self, order_key: str) -> Self:
+        """Set ``order_key`` in place and return this record."""
+        object.__setattr__(self, "_order_key", order_key)
+        return self
+
+    def with_sub_sequence_number(self, number: int) -> Self:
+        """Set ``sub_sequence_number`` in place and return this record."""
+        if self._event is not None and number != self.sub_sequence_number:
+            _set_event(self, _numbered(self._event, number))
+        object.__setattr__(self, "sub_sequence_number", number)
         return self
 
     def text(self) -> str:
-        """The data as UTF-8 text; raises ``BadRecord`` if it is not."""
+        """Decode the payload as UTF-8.
+
+        Raises:
+            BadRecord: The payload is not UTF-8 text.
+        """
         try:
             return self.data.decode("utf-8")
         except UnicodeDecodeError as error:
-            raise BadRecord(f"data is not UTF-8 text: {error.reason} at byte {error.start}") from (
-                error
-            )
+            raise _unreadable(self.data, error) from None
 
     def json(self) -> Any:
-        """The data as JSON; raises ``BadRecord`` if it is not."""
-        text = self.text()
+        """Parse the payload as ``json.loads`` does, including UTF-16, a BOM and ``NaN``.
+
+        Raises:
+            BadRecord: The payload is not JSON, is compressed, or is nested too deeply.
+        """
+        data = self.data
         try:
-            # raw_decode leaves out the search for white space around the document, which costs as
-            # much as a small document itself; the full decoder decides when there is some.
+            # raw_decode skips encoding detection and the search for surrounding whitespace, which
+            # together cost more than parsing a small document.
+            text = data.decode()
             value, end = _decode_document(text)
-        except ValueError:
-            return _json_of(text)
-        return value if end == len(text) else _json_of(text)
+            if end == len(text):
+                return value
+        except (ValueError, RecursionError):
+            pass
+        try:
+            return json.loads(data)
+        except (ValueError, RecursionError) as error:
+            raise _unreadable(data, error) from None
+
+    def gunzip(self, most_bytes: int = MAX_GUNZIPPED_BYTES) -> bytes:
+        """Decompress a gzip or zlib payload, such as one from a CloudWatch Logs subscription.
+
+        Args:
+            most_bytes: The maximum size of the result. The default is 64 MiB; 0 means no limit.
+
+        Raises:
+            BadRecord: The payload is not compressed, is truncated, or exceeds the limit.
+        """
+        try:
+            return _decompress(self.data, check_integer("most_bytes", most_bytes, 0))
+        except zlib.error as error:
+            raise BadRecord(f"data is neither gzip nor zlib: {error}") from None
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """``partition-key`` (if any), ``kinesis-sequence-number``, ``kinesis-shard-id``."""
+        key = self.partition_key
+        return MappingProxyType(
+            ({} if key is None else {PARTITION_KEY_HEADER: key})
+            | {SEQUENCE_NUMBER_HEADER: self.sequence_number, SHARD_ID_HEADER: self.shard_id}
+        )
 
     @property
     def order_key(self) -> str:
-        """Records that have this in common are handled in order: the partition key, or for a
-        record without one a key of its own."""
-        key = self.partition_key
+        """The key by which the record is ordered and parked.
+
+        It is the partition key unless the consumer has a ``key`` function. A record without any
+        key has a unique one.
+        """
+        key = self.partition_key if self._order_key is None else self._order_key
         return own_key(self.sequence_number, self.sub_sequence_number) if key is None else key
+
+    def to_event(self) -> RawRecord:
+        """Return this record as an entry of a Lambda event's ``Records``."""
+        return self._event if self._event is not None else entry_of(self)
+
+    # The interface of Powertools' KinesisStreamRecord.
+
+    @property
+    def raw_event(self) -> dict[str, Any]:
+        """The record's entry in the Lambda event."""
+        entry = self._event
+        if type(entry) is dict:
+            return entry
+        # Cached so that, as in Powertools, a handler sees its own changes to the entry.
+        if "_entry" not in self.__dict__:
+            self.__dict__["_entry"] = dict(self.to_event())
+        return cast("dict[str, Any]", self.__dict__["_entry"])
+
+    _data = raw_event  # Powertools' __eq__ reads this attribute of the other record.
 
     @property
     def kinesis(self) -> KinesisStreamRecordPayload:
-        """Powertools' own view of this record, for a handler that was written for it. It finds
-        ``event_id``, ``event_source_arn``, ``raw_event`` and so on too."""
-        return self._powertools.kinesis
+        """Powertools' view of the payload, with ``data_as_json()`` and its other methods."""
+        return powertools_classes()[1](self.raw_event["kinesis"])
 
     @property
-    def _powertools(self) -> KinesisStreamRecord:
-        return _powertools_view()(dict(self.to_event()))
+    def aws_region(self) -> str:
+        """The AWS Region of the stream."""
+        return cast(str, self["awsRegion"])
+
+    @property
+    def event_id(self) -> str:
+        """``SHARD:SEQUENCE``, plus ``.N`` if the sub-sequence number N is not 0."""
+        return cast(str, self["eventID"])
+
+    @property
+    def event_name(self) -> str:
+        """The event type, ``aws:kinesis:record``."""
+        return cast(str, self["eventName"])
+
+    @property
+    def event_source(self) -> str:
+        """The service that sent the event, ``aws:kinesis``."""
+        return cast(str, self["eventSource"])
+
+    @property
+    def event_source_arn(self) -> str:
+        """The ARN of the stream or the registered consumer."""
+        return cast(str, self["eventSourceARN"])
+
+    @property
+    def event_version(self) -> str:
+        """The version of the event format."""
+        return cast(str, self["eventVersion"])
+
+    @property
+    def invoke_identity_arn(self) -> str:
+        """The role that read the stream, or an empty string if it is unknown."""
+        return cast(str, self["invokeIdentityArn"])
 
     def __getitem__(self, name: str) -> Any:
-        """A field of the event's entry, as Powertools' records have them."""
-        return self.to_event()[name]
+        return self.raw_event[name]
 
-    def to_event(self) -> RawRecord:
-        """This record as an entry of a Lambda event: the original one, or one made of it."""
-        return self._event if self._event is not None else entry_of(self)
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.raw_event)
 
-    _event: RawRecord | None
+    def __len__(self) -> int:
+        return len(self.raw_event)
 
-    if TYPE_CHECKING:
+    def __bool__(self) -> bool:
+        return True  # Without this, a truth test would build the entry to count its fields.
 
-        def __getattr__(self, name: str) -> Any:
-            """Powertools' fields, see below."""
+    if not TYPE_CHECKING:  # A visible __setattr__ makes type checkers accept any attribute name.
 
-    def __setattr__(self, name: str, value: Any) -> NoReturn:
-        raise AttributeError(f"a Record is frozen: cannot set {name}")
+        def __setattr__(self, name, value):
+            if hasattr(Record, name):
+                raise AttributeError(f"the fields of a Record are frozen: cannot set {name}")
+            object.__setattr__(self, name, value)
 
-    def __delattr__(self, name: str) -> NoReturn:
-        raise AttributeError(f"a Record is frozen: cannot delete {name}")
+        def __delattr__(self, name):
+            if hasattr(Record, name):
+                raise AttributeError(f"the fields of a Record are frozen: cannot delete {name}")
+            object.__delattr__(self, name)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Record):
@@ -273,83 +448,108 @@ class Record:
     def __hash__(self) -> int:
         return hash((self.sequence_number, self.sub_sequence_number))
 
-    def __reduce__(self) -> tuple[Callable[..., Record], tuple[Any, ...]]:
-        return _restored, tuple(getattr(self, name) for name in _FIELDS)
+    def __reduce__(self) -> tuple[Any, ...]:
+        state = {**self.__dict__, "value": self.value, "_order_key": self.order_key}
+        if self._event is not None:
+            return Record.from_event, (self._event,), state
+        fields = tuple(getattr(self, name) for name in _FIELDS)
+        return _restored, fields, state | {"source_arn": self.source_arn}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():
+            object.__setattr__(self, name, value)
 
     def __repr__(self) -> str:
-        """Where the record is; never its key or data, so that a traceback leaks neither."""
+        """Show the position only, so that logging a record reveals neither its key nor its data."""
         return f"Record({self.sequence_number}, sub_sequence_number={self.sub_sequence_number})"
 
 
+class _EntryField:
+    """A field that is read from the entry on use, unless the record has a value of its own."""
+
+    def __init__(self, load: Callable[[RawRecord], Any]) -> None:
+        self._load = load
+
+    def __get__(self, record: Any, owner: type | None = None) -> Any:
+        return self if record is None else self._load(record._event)
+
+
 class _OfEvent(Record):
-    """In Lambda the rarer fields are read from the event when they are first used, so a damaged
-    record raises ``BadRecord`` in its own handler call and fails alone."""
+    """A record of a Lambda event. Most fields are read on use, which saves time and lets a
+    malformed record fail in its own handler call instead of failing the batch."""
 
     __slots__ = ()
 
-    def __getattr__(self, name: str) -> Any:
-        # Called only for a slot that is still empty. Two threads may both fill it, with equal
-        # values.
-        load = LOADERS.get(name)
-        if load is None:
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        value = load(self._event)
-        _SET[name](self, value)
-        return value
+    arrival_ms: Any = _EntryField(_load_arrival_ms)
+    shard_id: Any = _EntryField(_load_shard_id)
+    stream: Any = _EntryField(_load_stream)
+    source_arn: Any = _EntryField(lambda entry: str(entry.get("eventSourceARN", "")))
+    sub_sequence_number: Any = _EntryField(sub_sequence_number_of)
+    value = None
 
 
-def _forwarded(name: str) -> property:
-    return property(lambda record: getattr(record._powertools, name))
+class _WithMalformedData(_OfEvent):
+    __slots__ = ()
 
+    data: Any = _EntryField(_load_data)
 
-for _name in (
-    *("aws_region", "event_id", "event_name", "event_source", "event_source_arn", "event_version"),
-    *("get", "invoke_identity_arn", "items", "keys", "raw_event", "values"),
-):
-    setattr(Record, _name, _forwarded(_name))
 
 # The slots' own setters get past __setattr__ and cost a third of object.__setattr__.
 _SET: dict[str, Callable[[Record, Any], None]] = {
-    name: getattr(Record, name).__set__ for name in Record.__slots__
+    name: vars(Record)[name].__set__ for name in Record.__slots__
 }
 _new = object.__new__
 _set_event = _SET["_event"]
 _set_sequence_number = _SET["sequence_number"]
 _set_partition_key = _SET["partition_key"]
 _set_data = _SET["data"]
-
-
-def _refuse_constant(name: str) -> NoReturn:
-    """``NaN`` and ``Infinity`` are no JSON, and spoil whatever is computed with them."""
-    raise ValueError(f"it holds {name}")
-
-
-_decoder = json.JSONDecoder(parse_constant=_refuse_constant)
-_decode_document = _decoder.raw_decode
+_decode_document = json.JSONDecoder().raw_decode
 
 
 @cache
-def _powertools_view() -> type[KinesisStreamRecord]:
-    # Not at the top: the long-running consumer does not need Powertools' event classes.
+def powertools_classes() -> tuple[type[KinesisStreamRecord], type[KinesisStreamRecordPayload]]:
+    """Import Powertools' record classes and register ``Record`` as a ``KinesisStreamRecord``."""
+    # Imported here because the worker does not need them unless a handler does.
     from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import (
         KinesisStreamRecord,
+        KinesisStreamRecordPayload,
     )
 
-    return KinesisStreamRecord
+    KinesisStreamRecord.register(Record)
+    return KinesisStreamRecord, KinesisStreamRecordPayload
 
 
 def _restored(*values: Any) -> Record:
     return Record(**dict(zip(_FIELDS, values, strict=True)))
 
 
-def _json_of(text: str) -> Any:
-    try:
-        return _decoder.decode(text)
-    except ValueError as error:
-        raise BadRecord(f"data is not JSON: {error}") from error
+def _unreadable(data: bytes, error: Exception) -> BadRecord:
+    """Explain why a payload cannot be decoded, without quoting it."""
+    if data.startswith((_GZIP_MAGIC, b"\x78\x01", b"\x78\x9c", b"\x78\xda")):
+        return BadRecord("data is compressed with gzip or zlib; read it with record.gunzip()")
+    if isinstance(error, RecursionError):
+        return BadRecord("data is nested too deeply to parse as JSON")
+    if isinstance(error, UnicodeDecodeError):
+        encoding = error.encoding.upper()
+        return BadRecord(f"data is not {encoding} text: {error.reason} at byte {error.start}")
+    return BadRecord(f"data is not JSON: {error}")
 
 
-MOST_ERRORS_SHOWN = 3
+def _decompress(data: bytes, max_bytes: int) -> bytes:
+    """Decompress all members of ``data``: concatenated gzip files are a valid gzip file."""
+    result, offset = bytearray(), 0
+    while offset == 0 or data.startswith(_GZIP_MAGIC, offset):
+        member = zlib.decompressobj(zlib.MAX_WBITS | 32)  # 32 accepts either header.
+        while not member.eof:
+            # Chunks keep the time linear, because zlib copies the unused input after each member.
+            chunk = data[offset : offset + _GUNZIP_CHUNK_BYTES]
+            if not chunk:
+                raise BadRecord("data is truncated: its gzip or zlib stream does not end")
+            result += member.decompress(chunk, max_bytes - len(result) + 1 if max_bytes else 0)
+            if 0 < max_bytes < len(result):
+                raise BadRecord(f"data decompresses to more than {max_bytes} bytes")
+            offset += len(chunk) - len(member.unused_data)
+    return bytes(result)
 
 
 def is_of_whole_record(model: Model) -> bool:
@@ -370,17 +570,5 @@ def value_of(record: Record, model: Any) -> Any:
         return model.model_validate_json(record.data)
     except ValueError as error:
         name = getattr(model, "__name__", "model")
-        raise BadRecord(f"data is no {name}: {_described(error)}") from error
-
-
-def _described(error: ValueError) -> str:
-    list_errors = getattr(error, "errors", None)
-    if not callable(list_errors):
-        return type(error).__name__
-    errors = list_errors(include_url=False, include_context=False, include_input=False)
-    shown = [
-        f"{'.'.join(str(each) for each in one['loc']) or 'data'}: {one['type']}"
-        for one in errors[:MOST_ERRORS_SHOWN]
-    ]
-    more = len(errors) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")
+        problem = validation_summary(error) or type(error).__name__
+        raise BadRecord(f"data is not a valid {name}: {problem}") from error

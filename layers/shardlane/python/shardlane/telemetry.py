@@ -1,11 +1,12 @@
-"""What an invocation says about itself: one log line about its failures, and metrics."""
+"""Reports the outcome of an invocation to CloudWatch, as one log entry and embedded metrics."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
@@ -19,32 +20,46 @@ if TYPE_CHECKING:
 
 
 def log_outcome(logger: FailureLogger, outcome: BatchOutcome, *, log_keys: bool) -> None:
-    """A warning if records failed or none could be started, an information if the time ran out,
-    else nothing.
+    """Log one entry if records failed or were left unsettled.
 
-    Never a payload, and keys only if ``log_keys``. The first few failures stand for all.
+    The entry describes the first few failures, and includes their keys only if ``log_keys`` is
+    true. ``shardlane stuck`` parses the first line of the warnings.
     """
+    if not (outcome.failed or outcome.unsettled or outcome.blocked is not None):
+        return
     counts: dict[str, Any] = {name: getattr(outcome, name) for name in _COUNTS.split()}
+    counts["outage"] = outcome.too_many_fail  # The earlier name, which log queries may use.
     if outcome.blocked is not None:
-        said = "none of %d records was started: %s"
-        logger.warning(said, outcome.received, outcome.blocked, extra={"shardlane": counts})
+        message = "none of %d records was started: %s"
+        logger.warning(message, outcome.received, outcome.blocked, extra={"shardlane": counts})
     elif outcome.failed:
         first = [_described(failure, log_keys) for failure in outcome.first_failures]
         logger.warning(
-            "%d of %d records failed%s%s; the first: %s",
+            "%d of %d records failed%s%s; the first: %s%s",
             outcome.failed,
             outcome.received,
             f", {outcome.parked} parked" if outcome.parked else "",
             ", which looks like an outage" if outcome.too_many_fail else "",
             "; ".join(f"{each['sequence_number']} {each['reason']}" for each in first),
+            _distinct_tracebacks(outcome.first_failures),
             extra={"shardlane": counts | {"failures": first}},
         )
-    elif outcome.unsettled:
-        said = "%d of %d records are left for the next invocation: the time ran out"
-        logger.info(said, outcome.unsettled, outcome.received, extra={"shardlane": counts})
+    else:
+        message = "%d of %d records are left for the next invocation: the time ran out"
+        logger.info(message, outcome.unsettled, outcome.received, extra={"shardlane": counts})
 
 
 _COUNTS = "received handled failed dropped parked unsettled retries too_many_fail first_unsettled"
+
+
+def _distinct_tracebacks(failures: Iterable[Failure]) -> str:
+    """Return one traceback per code path, each under its record's sequence number."""
+    by_frames: dict[tuple[str, ...], str] = {}
+    for failure in failures:
+        if text := getattr(failure, "traceback", ""):
+            frames = tuple(line for line in text.splitlines() if line.startswith("  File "))
+            by_frames.setdefault(frames, f"\nRecord {failure.record.sequence_number}:\n{text}")
+    return "".join(by_frames.values())
 
 
 def _described(failure: Failure, log_keys: bool) -> dict[str, Any]:
@@ -61,8 +76,12 @@ def _described(failure: Failure, log_keys: bool) -> dict[str, Any]:
 
 NAMESPACE: Final = "Shardlane"
 IDLE_S: Final = 30.0
-"""An invocation in which nothing went wrong is told of at most so often by one sandbox: alarms
-look at minutes, and a log line an invocation would cost more than the metrics."""
+"""The minimum interval between the metrics of healthy invocations in one execution environment.
+Alarms evaluate whole minutes, and a log line per invocation would cost more than the metrics."""
+LATENCY_METRIC: Final = "ArrivalToHandlerLatency"
+_UNITS: Final = {"OldestParkedKeyAge": "Seconds", LATENCY_METRIC: "Milliseconds"}
+_MAX_VALUES: Final = 100
+"""The embedded metric format's limit for one metric in one line."""
 
 
 def print_line(line: str) -> None:
@@ -72,11 +91,18 @@ def print_line(line: str) -> None:
 
 
 class BatchMetrics:
-    """Tells of the outcomes of one consumer's invocations."""
+    """Publishes the metrics of one consumer's invocations."""
 
-    def __init__(self, consumer: str, *, write: Callable[[str], None] = print_line) -> None:
-        """``consumer``: the dimension; its name in the parking lot if there is one."""
+    def __init__(
+        self,
+        consumer: str,
+        *,
+        write: Callable[[str], None] = print_line,
+        namespace: str = NAMESPACE,
+    ) -> None:
+        """``consumer`` is the dimension value, normally the consumer's name in the parking lot."""
         self._consumer = consumer
+        self._namespace = namespace
         self._write = write
         self._told_s: float | None = None
 
@@ -88,12 +114,23 @@ class BatchMetrics:
         self._told_s = now_s
         self.write(_values(outcome, wall_ms), wall_ms)
 
-    def write(self, values: Mapping[str, float], wall_ms: float) -> None:
-        """In Lambda the function's name is a dimension too: consumers of two stages may have the
-        same name."""
+    def write_latencies(self, latencies_ms: Sequence[float], wall_ms: float) -> None:
+        """Publish every value, so that CloudWatch's percentiles weigh all records equally."""
+        for start in range(0, len(latencies_ms), _MAX_VALUES):
+            # Clock skew can produce a negative value, which would disable percentiles.
+            values = [max(0, round(each)) for each in latencies_ms[start : start + _MAX_VALUES]]
+            self.write({LATENCY_METRIC: values}, wall_ms)
+
+    def write(self, values: Mapping[str, float | Sequence[float]], wall_ms: float) -> None:
+        """Publish by consumer and, in Lambda, also by consumer and function, because the
+        consumers of two stages may share a name."""
         function = os.environ.get("AWS_LAMBDA_FUNCTION_NAME")
-        where = {"consumer": self._consumer} | ({"function": function} if function else {})
-        self._write(embedded(where, values, wall_ms, {"OldestParkedKeyAge": "Seconds"}))
+        dimensions = {"consumer": self._consumer} | ({"function": function} if function else {})
+        sets = [["consumer", "function"], ["consumer"]] if function else None
+        line = embedded(
+            dimensions, values, wall_ms, _UNITS, namespace=self._namespace, dimension_sets=sets
+        )
+        self._write(line)
 
 
 def _values(outcome: BatchOutcome, wall_ms: float) -> dict[str, float]:
@@ -113,20 +150,33 @@ def _values(outcome: BatchOutcome, wall_ms: float) -> dict[str, float]:
 
 def embedded(
     dimensions: Mapping[str, str],
-    values: Mapping[str, float],
+    values: Mapping[str, float | Sequence[float]],
     wall_ms: float,
     units: Mapping[str, str],
+    *,
+    namespace: str = NAMESPACE,
+    dimension_sets: Sequence[Sequence[str]] | None = None,
     **properties: str | None,
 ) -> str:
-    """The line from which CloudWatch takes ``values`` by their names: counts, but for ``units``.
-
-    Source: "Specification: Embedded metric format", Amazon CloudWatch User Guide.
-    """
+    """Return a log line in CloudWatch's embedded metric format. The default unit is Count."""
     directive = {
-        "Namespace": NAMESPACE,
-        "Dimensions": [list(dimensions)],
+        "Namespace": namespace,
+        "Dimensions": dimension_sets or [list(dimensions)],
         "Metrics": [{"Name": name, "Unit": units.get(name, "Count")} for name in values],
     }
-    told = {"Timestamp": int(wall_ms), "CloudWatchMetrics": [directive]}
-    document = {"_aws": told, **dimensions, **values, **properties}
+    metadata = {"Timestamp": int(wall_ms), "CloudWatchMetrics": [directive]}
+    document = {"_aws": metadata, **_log_fields(wall_ms), **dimensions, **values, **properties}
     return json.dumps(document, separators=(",", ":"))
+
+
+def _log_fields(wall_ms: float) -> dict[str, str]:
+    """Return the fields that let a line pass Lambda's application log level filter.
+
+    With JSON logging, Lambda treats a line that lacks either field as INFO.
+    """
+    level = os.environ.get("AWS_LAMBDA_LOG_LEVEL", "").upper()
+    time = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return {
+        "level": level if level in ("WARN", "ERROR", "FATAL") else "INFO",
+        "timestamp": time.replace("+00:00", "Z"),
+    }

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from shardlane import BadRecord, Record
-from shardlane.latency import (
+from shardlane.measurement.latency import (
     load_payload_of,
     log_fields_of,
     sample_of,
@@ -45,7 +45,7 @@ def sample(seq: int, shard_id: str = SHARD) -> dict[str, Any]:
         ({"seq": None, "sent_ms": 1}, "field seq is a JSON NoneType"),
         ({"seq": 1.5, "sent_ms": 1}, "field seq is not a whole number"),
         ({"seq": -1, "sent_ms": 1}, "field seq is not a whole number"),
-        ({"seq": 1, "sent_ms": float("nan")}, "not JSON: it holds NaN"),
+        ({"seq": 1, "sent_ms": float("nan")}, "not a finite number"),
         ({"seq": 1, "sent_ms": 1e300}, "field sent_ms is not a finite number"),
         ({"seq": 10**400, "sent_ms": 1}, "field seq is not a finite number"),
         ({"seq": 1, "sent_ms": 1, "scheduled_ms": None}, "field scheduled_ms is a JSON NoneType"),

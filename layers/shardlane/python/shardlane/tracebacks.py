@@ -1,0 +1,146 @@
+"""Turns a handler's exception into text of bounded size for logs and the parking table.
+
+The exception object itself never reaches a logger, because its message may repeat the payload.
+"""
+
+from __future__ import annotations
+
+import linecache
+import re
+import threading
+from math import inf
+from traceback import walk_tb
+from typing import Any
+
+MAX_REASON_CHARACTERS = 300
+MAX_TRACEBACK_BYTES = 4_000
+_MAX_MESSAGE_CHARACTERS = 10_000
+_MAX_EXCEPTIONS = 5
+_MAX_VALIDATION_ERRORS = 3
+_OUTER_FRAMES, _INNER_FRAMES = 4, 6
+
+# Matched as text, because applications copy these messages into exceptions of their own.
+_PYDANTIC_INPUT = r"(?s), input_value=.*?(?:(?=, input_type=\w+\])|\Z)"
+_SQLALCHEMY_PARAMETERS = r"\[parameters: .*"
+
+
+def reason_of(error: BaseException, *, messages: bool = True) -> str:
+    """Return one line with the exception's class and, if ``messages`` is true, its message."""
+    name = type(error).__name__
+    text = _message_of(error) if messages else ""
+    return one_line(f"{name}: {text}" if text else name)
+
+
+def one_line(value: object, max_characters: int = MAX_REASON_CHARACTERS) -> str:
+    """Return any value as a short, printable line that DynamoDB accepts."""
+    try:
+        text = str(value)[:_MAX_MESSAGE_CHARACTERS]
+    except Exception as error:  # A broken __str__ must not prevent parking.
+        text = f"{type(error).__name__} while formatting the message"
+    text = re.sub(_SQLALCHEMY_PARAMETERS, "", re.sub(_PYDANTIC_INPUT, "", text))
+    line = " ".join(text.split())
+    if not line.isprintable():
+        line = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
+    return line if len(line) <= max_characters else line[: max_characters - 1] + "…"
+
+
+def validation_summary(error: Any) -> str | None:
+    """Return the fields and error types of a pydantic error, or None for any other exception.
+
+    Pydantic's messages are omitted: those of validators and tagged unions quote the input.
+    """
+    if not any(each.__module__.startswith("pydantic") for each in type(error).__mro__):
+        return None
+    try:
+        errors = error.errors()
+        shown = [
+            f"{'.'.join(map(str, each['loc'])) or 'data'}: {each['type']}"
+            for each in errors[:_MAX_VALIDATION_ERRORS]
+        ]
+    except (AttributeError, KeyError, TypeError):
+        return None
+    more = len(errors) - len(shown)
+    return ", ".join(shown) + (f" and {more} more" if more else "")
+
+
+def _message_of(error: BaseException) -> str:
+    return validation_summary(error) or one_line(error)
+
+
+def cause_of(error: BaseException) -> BaseException | None:
+    """Return the exception that Python's own traceback would print before ``error``."""
+    return error.__cause__ if error.__suppress_context__ else error.__context__
+
+
+def traceback_of(
+    error: BaseException, *, messages: bool = True, max_bytes: int = MAX_TRACEBACK_BYTES
+) -> str:
+    """Return the traceback of ``error``, followed by those of its causes and group members."""
+    related = [("Traceback (most recent call last):", error)]
+    for _, current in related:  # The list grows during the loop.
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        grouped = (("Member of the exception group:", each) for each in members[:_MAX_EXCEPTIONS])
+        for heading, each in (*grouped, ("Caused by:", cause_of(current))):
+            is_new = all(each is not known for _, known in related)
+            if each is not None and is_new and len(related) < _MAX_EXCEPTIONS:
+                related.append((heading, each))
+    sections = []
+    for index, (heading, each) in enumerate(related, 1):
+        text = "\n".join([heading, *_frames(each), reason_of(each, messages=messages)])
+        sections.append(_shortened(text, max_bytes if index == len(related) else max_bytes // 2))
+        max_bytes -= len(sections[-1].encode()) + 1
+    return "\n".join(sections)
+
+
+def _frames(error: BaseException) -> list[str]:
+    frames = list(walk_tb(error.__traceback__))
+    omitted = len(frames) - _OUTER_FRAMES - _INNER_FRAMES
+    if omitted > 0:
+        del frames[_OUTER_FRAMES:-_INNER_FRAMES]
+    lines = []
+    for frame, number in frames:
+        code = frame.f_code
+        source = linecache.getline(code.co_filename, number or 0).strip()
+        location = f'  File "{code.co_filename}", line {number}, in {code.co_name}'
+        lines.append(f"{location}\n    {source}" if source else location)
+    if omitted > 0:
+        lines.insert(_OUTER_FRAMES, f"  [frames omitted: {omitted}]")
+    return lines
+
+
+def _shortened(text: str, max_bytes: int) -> str:
+    """Cut the middle: the start shows the handler and the end shows the error."""
+    data, gap = text.encode(errors="backslashreplace"), b"\n  [truncated]\n"
+    if len(data) > max_bytes:
+        half = (max_bytes - len(gap)) // 2
+        data = data[:half].rsplit(b"\n", 1)[0] + gap + data[-half:].split(b"\n", 1)[-1]
+    return data.decode(errors="ignore")
+
+
+def origin_of(error: BaseException) -> tuple[object, ...]:
+    """Return a value that is equal for exceptions of one class raised along one code path."""
+    frames = walk_tb(error.__traceback__)
+    return type(error), *((frame.f_code, number) for frame, number in frames)
+
+
+class TracebackLimiter:
+    """Limits logged tracebacks to a few distinct ones per interval. Threads may share it."""
+
+    def __init__(self, max_tracebacks: int = 5, interval_s: float = 60.0) -> None:
+        self._max_tracebacks = max_tracebacks
+        self._interval_s = interval_s
+        self._reset_s = -inf
+        self._seen: set[tuple[object, ...]] = set()
+        self._lock = threading.Lock()
+
+    def admits(self, error: BaseException, now_s: float = 0.0) -> bool:
+        """Return whether to log this exception's traceback. ``now_s`` is a monotonic time."""
+        origin = origin_of(error)
+        with self._lock:
+            if now_s >= self._reset_s:
+                self._reset_s = now_s + self._interval_s
+                self._seen.clear()
+            if origin in self._seen or len(self._seen) >= self._max_tracebacks:
+                return False
+            self._seen.add(origin)
+            return True
