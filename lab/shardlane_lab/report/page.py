@@ -27,7 +27,6 @@ from shardlane_lab.report.plots import (
     latency_span,
     latency_text,
     minute_plot,
-    poison_plot,
     strokes,
     time_plot,
 )
@@ -39,6 +38,7 @@ from shardlane_lab.report.poison import (
     poison_harm,
     poison_table,
 )
+from shardlane_lab.report.poison_plots import poison_plot
 from shardlane_lab.report.tables import all_tables
 from shardlane_lab.report.words import (
     MEANINGS,

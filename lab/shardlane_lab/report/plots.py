@@ -26,13 +26,6 @@ from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullLocato
 
 from shardlane_lab.experiment.record import ConsumerRecord, Kind
 from shardlane_lab.report.figures import MinuteFigures, RunFigures
-from shardlane_lab.report.poison import (
-    MAPPING,
-    NAMES,
-    PoisonFigures,
-    PolicyFigures,
-    poison_finding,
-)
 
 PANEL = (290.0, 165.0)
 """Sizes are pixels at scale 1."""
@@ -192,7 +185,7 @@ def latency_span(latencies_ms: Iterable[float]) -> tuple[float, float]:
     return float(low), max(1.1 * max(values), 2 * low)
 
 
-def _log_axis(axes: Axes, which: str, span: tuple[float, float]) -> None:
+def log_axis(axes: Axes, which: str, span: tuple[float, float]) -> None:
     axes.set(**{f"{which}scale": "log", f"{which}lim": span})
     axis = axes.xaxis if which == "x" else axes.yaxis
     axis.set_major_locator(LogLocator(numticks=12))
@@ -208,7 +201,7 @@ def _time_axis(axes: Axes, seconds: float) -> float:
     return unit_s
 
 
-def _draw_dots(
+def draw_dots(
     axes: Axes, dots: Sequence[Dot], colour: Colour, width: float, alpha: float = 0.65
 ) -> None:
     """One path of strokes without length, which a round cap makes dots: a tenth of the bytes of a
@@ -236,7 +229,7 @@ def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> 
     """How many of each consumer's records came within which time; both tails get room."""
     figure, axes = blank((440, 330))
     axes.grid(True, axis="x")
-    _log_axis(axes, "x", span)
+    log_axis(axes, "x", span)
     axes.set_yscale("logit")
     axes.set_ylim(0.005, 0.9996)
     axes.set_yticks([0.01, 0.1, 0.5, 0.9, 0.99, 0.999], ["p1", "p10", "p50", "p90", "p99", "p99.9"])
@@ -272,9 +265,9 @@ def time_plot(
     """Every record of one consumer: when it arrived (seconds), and how long it then took."""
     figure, axes = blank(PANEL)
     unit_s = _time_axis(axes, max(seconds, *(at_s for at_s, _ in dots)))
-    _log_axis(axes, "y", span)
+    log_axis(axes, "y", span)
     shown = [(at_s / unit_s, ms) for at_s, ms in thinned(dots)]
-    _draw_dots(axes, shown, colour, 2.2 if len(shown) > 1_000 else 3.6)
+    draw_dots(axes, shown, colour, 2.2 if len(shown) > 1_000 else 3.6)
     return svg(figure, name, "Latency of each record, by when it arrived")
 
 
@@ -340,64 +333,3 @@ def gauge_plot(
     axes.yaxis.set_major_locator(MaxNLocator(nbins=4))
     axes.yaxis.set_major_formatter(FuncFormatter(write))
     return svg(figure, name, label)
-
-
-# --- plots of a poison comparison -------------------------------------------------------------
-
-
-@styled()
-def poison_plot(figures: PoisonFigures, shown: PolicyFigures) -> str:
-    figure, axes = blank((290, 200))
-    _draw_policy(axes, figures, shown)
-    axes.set_xlabel("seconds")
-    return svg(figure, f"poison-{shown.policy}", f"{NAMES[shown.policy]}: {shown.caption}")
-
-
-def _draw_policy(axes: Axes, figures: PoisonFigures, shown: PolicyFigures) -> None:
-    """A dot a record, by its arrival, on axes that all policies share; the poison key's stand
-    out."""
-    every = (ms for each in figures.policies for _, ms in (*each.dots, *each.poison_dots))
-    _log_axis(axes, "y", latency_span(every))
-    axes.set_xlim(0, figures.setting.seconds)
-    for at_s in (figures.setting.poison_from_s, figures.setting.fixed_s):
-        axes.axvline(at_s, color=MUTED.stand_in, linewidth=0.9, dashes=(3, 3))
-    _draw_dots(axes, shown.dots, SERIES[0], 2.4)
-    _draw_dots(axes, shown.poison_dots, ALARM, 5.5, alpha=1.0)
-
-
-SHORT_NAMES = ("PARK", "STOP", "BatchProcessor", "… + bisect, queue")
-
-
-@styled()
-def poison_picture(figures: PoisonFigures) -> str:
-    """A whole SVG document for a README: light or dark as its reader is, no script, no network."""
-    width, height = 880, 344
-    figure = Figure(figsize=(width / 72, height / 72), facecolor="none")
-    treated = figures.policies[1:]
-    for place, each in enumerate(treated):
-        left = (54 + place * 208) / width
-        axes = figure.add_axes((left, 74 / height, 188 / width, 200 / height))
-        _draw_policy(axes, figures, each)
-        axes.tick_params(axis="y", labelleft=not place)
-        axes.set_title(f"{SHORT_NAMES[place]}\n\n", loc="left", fontsize=14, weight="bold", pad=3)
-        harm = (
-            f"{each.keys_held_up} keys held up\n"
-            f"{each.given_up} given up, {each.inversions} out of order"
-        )
-        axes.text(0, 1.04, harm, transform=axes.transAxes, color=MUTED.stand_in)
-    said = (
-        "● a record of the poison key",
-        f"● a record of one of {figures.setting.keys - 1:,} other keys",
-        "across: seconds; up: from arrival to handled; lines: the first failure and the fix",
-    )
-    for x, colour, words in zip((54, 229, 446), (ALARM, SERIES[0], MUTED), said, strict=True):
-        figure.text(x / width, 31 / height, words, color=colour.stand_in)
-    figure.text(54 / width, 12 / height, MAPPING, color=MUTED.stand_in)
-    drawn = svg(figure, "poison", poison_finding(figures))
-    font = "text { font-family: system-ui, -apple-system, 'Segoe UI', Roboto, Arial, sans-serif }"
-    paper = '<rect width="100%" height="100%" rx="8" style="fill: var(--paper)"/>'
-    head, rest = drawn.split(">", 1)
-    return (
-        f'{head} xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}">'
-        f"<style>{COLOUR_STYLE}{font}</style>{paper}{rest}\n"
-    )

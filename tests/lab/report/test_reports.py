@@ -15,8 +15,9 @@ import pytest
 from shardlane_lab.cli.main import main
 from shardlane_lab.experiment.record import Run, write_run
 from shardlane_lab.report import read_figures, write_page
-from shardlane_lab.report.plots import COLOURS, poison_picture
+from shardlane_lab.report.plots import COLOURS
 from shardlane_lab.report.poison import write_poison
+from shardlane_lab.report.poison_plots import poison_picture
 from shardlane_lab.report.text import WIDTH, short_report
 from tests.lab.report.poison_by_hand import poison_by_hand
 from tests.lab.report.samples_by_hand import FAN_OUT, POLLER, STANDARD, record, sample
