@@ -1,18 +1,13 @@
-"""The code blocks of the project's pages: each says how a test may run it.
+"""Extracts the code blocks of the documentation and turns them into scripts.
 
-A block's fence reads ```` ```sh run ````, ```` ```sh short ````, ```` ```sh aws ```` or names a
-language that is only shown (``text``, ``json``, ``toml``, ``python`` …):
+The tag of a shell block, as in ```` ```sh run ````, selects how it is tested:
 
-- ``run``: executed as it stands;
-- ``short``: executed with its seconds replaced, since it measures for minutes or serves until it
-  is stopped. The lab runs in virtual time then: ``make demo`` and ``tests/lab/cli`` do it in real
-  time;
-- ``aws``: needs an account; what it would deploy is synthesized instead;
-- ``serve``: on a page that is one story, for a second terminal: it runs beside the blocks that
-  follow it.
+- ``run``: executed as written.
+- ``short``: executed with a shorter duration, in virtual time where possible.
+- ``serve``: executed in the background while the following blocks of the page run.
+- ``aws`` and ``manual``: parsed by ``commands.py``. These need an account or take too long.
 
-Whatever a block writes to ``out/`` goes to ``out/docs/`` instead: a test must not overwrite what
-somebody measured for ten minutes.
+Paths under ``out/`` become ``out/docs/``, so that a test never overwrites a real measurement.
 """
 
 from __future__ import annotations
@@ -71,7 +66,11 @@ def blocks_of(page: Path, root: Path) -> Iterator[Block]:
 
 
 def pages(root: Path) -> list[Path]:
-    return [root / "README.md", root / "examples/README.md", *sorted((root / "docs").rglob("*.md"))]
+    return [
+        *sorted(root.glob("*.md")),
+        root / "examples/README.md",
+        *sorted((root / "docs").rglob("*.md")),
+    ]
 
 
 def script(block: Block) -> str:
@@ -80,8 +79,6 @@ def script(block: Block) -> str:
     text = re.sub(r"\bout/", "out/docs/", block.text)
     if block.tag in ("run", "serve"):
         return text
-    if block.tag == "aws":
-        return _synth_only(text)
     shortened = _shortened(text)
     if shortened == text:
         raise ValueError(f"{block.name}: found no seconds to replace in a short block")
@@ -111,18 +108,6 @@ def _shortened(text: str) -> str:
             line = f".venv/bin/python -m tests.e2e.docs.until_it_serves {free}"
         lines.append(line)
     return "\n".join(lines) + "\n"
-
-
-def _synth_only(text: str) -> str:
-    """``cdk deploy …`` becomes ``cdk synth``; lines that do anything else on AWS are left out."""
-    synth = []
-    for line in text.splitlines():
-        if match := re.match(r"(?P<command>npx \S+) deploy(?P<rest>.*)$", line):
-            rest = re.sub(r" --require-approval \S+", "", match["rest"])
-            synth.append(f"{match['command']} synth --quiet{rest}")
-        elif re.match(r"(cd|source|export|\.) ", line):
-            synth.append(line)
-    return "\n".join(synth) + "\n"
 
 
 def works(commands: str, name: str) -> str:

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from shardlane_lab.aws.template import read_assembly
 from tests.e2e.docs.blocks import ROOT, TAGS, Block, blocks_of, pages, script, works
+from tests.e2e.docs.commands import check
 
 BLOCKS = [block for page in pages(ROOT) for block in blocks_of(page, ROOT)]
 SHELL = [block for block in BLOCKS if block.is_shell]
+PARSED = ("aws", "manual")
 LINK = re.compile(r"\]\((?!https?:|#|mailto:)(?P<target>[^)#\s]+)")
 
 
@@ -22,7 +25,7 @@ def test_every_shell_block_says_how_it_may_be_run(block: Block) -> None:
 @pytest.mark.slow("it runs what the pages tell a reader to run, whole measurements among it")
 @pytest.mark.parametrize(
     "block",
-    [each for each in SHELL if not each.has_its_own_test],
+    [each for each in SHELL if each.tag not in PARSED and not each.has_its_own_test],
     ids=lambda block: block.name,
 )
 def test_shell_block_works_as_written(block: Block) -> None:
@@ -30,10 +33,35 @@ def test_shell_block_works_as_written(block: Block) -> None:
 
 
 @pytest.mark.parametrize(
-    "block", [each for each in BLOCKS if each.language == "python"], ids=lambda block: block.name
+    "block", [each for each in SHELL if each.tag in PARSED], ids=lambda block: block.name
 )
-def test_python_block_compiles(block: Block) -> None:
-    compile(block.text, block.name, "exec")
+def test_commands_that_cannot_run_here_are_valid(block):
+    check(block.text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cd examples",
+        "shardlane stuck --no-such-flag",
+        "shardlane-lab no-such-command",
+        "aws kinesis list-shards --no-such-flag orders",
+        "make no-such-target",
+        "pip install shardlane",
+        "pip install '.[no-such-extra]'",
+        "python tools/soak.py --no-such-flag",
+    ],
+)
+def test_an_invalid_command_is_rejected(text):
+    with pytest.raises((AssertionError, SystemExit)):
+        check(text)
+
+
+@pytest.mark.slow("it runs the CDK command line")
+def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
+    (block,) = (each for each in SHELL if each.page == "README.md" and " deploy" in each.text)
+    works(block.text.replace(" deploy", f" synth --quiet --output {tmp_path}"), block.name)
+    assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
 
 
 @pytest.mark.parametrize("page", pages(ROOT), ids=lambda page: page.name)

@@ -1,0 +1,121 @@
+"""Checks documented commands with the real argument parsers, without running them."""
+
+import argparse
+import re
+import runpy
+import shlex
+import sys
+import tomllib
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from unittest import mock
+
+from shardlane_cli.main import parser as shardlane_parser
+from shardlane_lab.cli.main import parser as lab_parser
+from tests.e2e.docs.blocks import ROOT
+
+SHELL_TOOLS = {".", "cat", "cd", "cp", "export", "git", "jq", "mkdir", "source"}
+CDK_COMMANDS = {"bootstrap", "deploy", "destroy", "diff", "synth"}
+
+
+def commands(text):
+    """The words of each command, without variable assignments and redirections."""
+    for line in text.replace("\\\n", " ").splitlines():
+        words = []
+        for word in [*shlex.split(line, comments=True), ";"]:
+            if word in (";", "|", "&&", "&"):
+                if words:
+                    yield words[: words.index(">")] if ">" in words else words
+                words = []
+            elif words or not re.match(r"\w+=", word):
+                words.append(word)
+
+
+def check(text):
+    """Fails unless every command is valid and at least one of them was checked."""
+    checked = [words for words in commands(text) if words[0] not in SHELL_TOOLS]
+    assert checked, "the block has no command to check"
+    for program, *arguments in checked:
+        PROGRAMS[Path(program).name](arguments)
+
+
+@cache
+def _aws_services():
+    from awscli.clidriver import create_clidriver
+
+    return create_clidriver().create_help_command().command_table
+
+
+def _aws(arguments):
+    from awscli.argparser import ArgTableArgParser
+
+    service, operation, *options = arguments
+    command = _aws_services()[service].create_help_command().command_table[operation]
+    _, rest = ArgTableArgParser(command.arg_table).parse_known_args(options)
+    assert set(rest[::2]) <= {"--output", "--profile", "--query", "--region"}
+
+
+def _cdk(arguments):
+    assert arguments[0] == "aws-cdk@2"
+    assert arguments[1] in CDK_COMMANDS
+
+
+def _make(arguments):
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+    for argument in arguments:
+        name, equals, _ = argument.partition("=")
+        assert (f"\n{name} ?=" if equals else f"\n{name}:") in makefile
+
+
+def _pip(arguments):
+    assert arguments[0] == "install"
+    for requirement in arguments[1:]:
+        name, extras = re.match(r"([^\[ ]+)(?:\[(.+)\])?", requirement).groups()
+        assert not name.startswith("shardlane") or " @ " in requirement, "it is not on PyPI"
+        project = ROOT / ("lab" if name.endswith("lab") else ".") / "pyproject.toml"
+        offered = tomllib.loads(project.read_text("utf-8"))["project"]["optional-dependencies"]
+        assert extras is None or set(extras.split(",")) <= set(offered)
+
+
+class Parsed(BaseException):
+    """Stops a script as soon as it has parsed its arguments."""
+
+
+def _python(arguments):
+    module, *options = arguments[1:] if arguments[0] == "-m" else arguments
+    if module == "venv":
+        return
+    if module == "pytest":
+        assert all((ROOT / each).exists() for each in options if "/" in each)
+        return
+    script = ROOT / (module.removesuffix(".py").replace(".", "/") + ".py")
+    if "parse_args(" not in script.read_text(encoding="utf-8"):
+        assert not options
+        return
+    parse_args = argparse.ArgumentParser.parse_args
+
+    def parse_and_stop(parser, *_):
+        parse_args(parser, options)
+        raise Parsed
+
+    with (
+        mock.patch.object(argparse.ArgumentParser, "parse_args", parse_and_stop),
+        mock.patch.object(sys, "argv", [str(script), *options]),
+        suppress(Parsed),
+    ):
+        runpy.run_path(str(script), run_name="__main__")
+
+
+PROGRAMS = {
+    "aws": _aws,
+    "make": _make,
+    "npx": _cdk,
+    "pip": _pip,
+    "pytest": lambda arguments: _python(["pytest", *arguments]),
+    "python": _python,
+    "python3": _python,
+    "shardlane": lambda arguments: shardlane_parser(arguments[0]).parse_args(arguments),
+    "shardlane-lab": lambda arguments: lab_parser().parse_args(arguments),
+    "uv": lambda arguments: _pip(arguments[1:]),
+}
