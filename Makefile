@@ -53,8 +53,8 @@ format: setup ## Format the code and fix what the linter can fix
 	@$(BIN)/ruff check --fix .
 
 lock: setup ## Pin every dependency anew in requirements.txt
-	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
-	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
+	@echo "-e ." | $(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
+	  - pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
 
 clean: ## Remove what the commands made (not .venv)

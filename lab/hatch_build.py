@@ -1,15 +1,30 @@
-"""Both packages have one version, ``shardlane.__version__``, and go together."""
+"""Build hooks for what the lab takes from the rest of the repository."""
 
 import re
 from pathlib import Path
 from typing import Any
 
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from hatchling.metadata.plugin.interface import MetadataHookInterface
+
+APP = ("app.py", "cdk.json", "stacks", "functions", "layers/dependencies")
 
 
 class OneVersion(MetadataHookInterface):
+    """Both packages have one version, ``shardlane.__version__``."""
+
     def update(self, metadata: dict[str, Any]) -> None:
         package = Path(self.root).parent / "layers/shardlane/python/shardlane/__init__.py"
         (version,) = re.findall(r'^__version__ = "(.+)"', package.read_text("utf-8"), re.MULTILINE)
         metadata["version"] = version
         metadata["dependencies"] = [f"shardlane=={version}", *self.config["dependencies"]]
+
+
+class BundledApp(BuildHookInterface):
+    """Adds the measurement app to the wheel. An editable installation uses the clone instead."""
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version != "editable":
+            for name in APP:
+                source = Path(self.root).parent / name
+                build_data["force_include"][str(source)] = f"shardlane_lab/_app/{name}"

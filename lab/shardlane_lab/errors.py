@@ -22,7 +22,7 @@ from shardlane.errors import ShardlaneError
 
 EXTRAS = {
     **dict.fromkeys(("boto3", "moto", "werkzeug"), "up"),
-    **dict.fromkeys(("jinja2", "markdown_it", "matplotlib", "numpy", "rich"), "lab"),
+    **dict.fromkeys(("jinja2", "markdown_it", "matplotlib", "numpy", "rich", "aws_cdk"), "lab"),
 }
 """Which extra of the package brings a module that not everybody needs."""
 
@@ -72,8 +72,8 @@ class FailuresIgnored(LabError):
 
     def __init__(self, reported: object) -> None:
         super().__init__(
-            f"the handler reported failures that nobody reads: {reported}; without "
-            "ReportBatchItemFailures the service takes the whole batch as handled, and the "
+            f"the handler reported failures that the mapping ignores: {reported}. Without "
+            "ReportBatchItemFailures, Lambda treats the whole batch as processed and the "
             "records are lost: set report_batch_item_failures=True"
         )
 

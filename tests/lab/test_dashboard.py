@@ -34,6 +34,7 @@ from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment.record import Journal, write_run
 from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.metric import Datum, dimensions, per_minute
+from tests.lab.aws.synthesized_app import SynthesizedApp
 from tests.lab.report.seeded_run import seeded_run
 from tests.lab.report.test_reports import Outline
 
@@ -140,11 +141,11 @@ def test_arithmetic_on_hidden_metrics_is_drawn() -> None:
 def test_what_has_no_drawing_is_said(options: dict[str, Any], tmp_path: Path) -> None:
     entry = [options] if "expression" in options else [*AGE, options]
     shown = dashboard(graph([*AGE, MOST], entry), {"type": "log", "properties": {}})
-    with pytest.raises(LabError, match="has no drawing here"):
+    with pytest.raises(LabError, match="is not supported in the preview"):
         drawn_lines(shown.widgets[0], recorded([1]))
     write_dashboard(shown, recorded([1]), tmp_path / "page.html", source="a test")
     page = (tmp_path / "page.html").read_text(encoding="utf-8")
-    assert page.count("has no drawing here") == 1
+    assert page.count("is not supported in the preview") == 1
     assert "not drawn: a widget of type log" in page
 
 
@@ -257,18 +258,21 @@ def test_the_dashboard_of_a_run_is_written_and_opened(
     page = tmp_path / "dashboard.html"
     assert capsys.readouterr().out == f"dashboard: {page}\n"
     assert opened == [page.as_uri()]
-    assert "drawn with the run" in page.read_text(encoding="utf-8")
+    assert "with metrics from the run" in page.read_text(encoding="utf-8")
     arguments = ["--assembly", str(assembly), "--name", "other"]
     assert main(["dashboard", str(tmp_path), *arguments]) == 2
-    assert "no dashboard 'other': the app deploys shardlane-dev" in capsys.readouterr().err
+    assert "--name must be one of shardlane-dev" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["nowhere"], "nowhere holds no run: run.json is missing"),
-        (["--up"], "where is the local stack?"),
-        (["--up"], "https://monitoring.us-east-1.amazonaws.com is not on this machine"),
+        (["nowhere"], "nowhere is not a run folder: run.json is missing"),
+        (["--up"], "the address of the local stack is not set"),
+        (["--up"], "got https://monitoring.example"),
+        (["--up", "http://["], "the local stack must be on this machine"),
+        (["--every", "5"], "--every requires --up"),
+        (["--minutes", "0"], "--minutes must be an integer from 1 to 180, got 0"),
     ],
 )
 def test_what_cannot_be_drawn_is_said(
@@ -279,7 +283,59 @@ def test_what_cannot_be_drawn_is_said(
 ) -> None:
     for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_CLOUDWATCH"):
         monkeypatch.delenv(name, raising=False)
-    if says.startswith("https:"):
-        monkeypatch.setenv("AWS_ENDPOINT_URL", says.split()[0])
+    if says.startswith("got https:"):
+        monkeypatch.setenv("AWS_ENDPOINT_URL", says.split()[1])
     assert main(["dashboard", *arguments]) == 2
     assert says in capsys.readouterr().err
+
+
+@pytest.fixture
+def preview(tmp_path):
+    """Runs the command on an app with an alarm widget, and returns its exit code and its page."""
+    alarm = {
+        "AlarmName": "<silent>",
+        "Namespace": "Own",
+        "MetricName": "Count",
+        "Statistic": "Sum",
+        "Period": 60,
+        "EvaluationPeriods": 1,
+        "ComparisonOperator": "LessThanThreshold",
+        "Threshold": 1,
+        "TreatMissingData": "breaching",
+    }
+    widget = {"type": "alarm", "properties": {"alarms": ["arn:aws:cloudwatch:r:1:alarm:<silent>"]}}
+    body = {"DashboardBody": json.dumps({"widgets": [widget]})}
+    resources = {
+        "A": {"Type": "AWS::CloudWatch::Alarm", "Properties": alarm},
+        "D": {"Type": "AWS::CloudWatch::Dashboard", "Properties": body},
+    }
+    SynthesizedApp(tmp_path).stack("S", resources)
+
+    def run(*arguments):
+        page = tmp_path / "page.html"
+        code = main(["dashboard", "--assembly", str(tmp_path), "--out", str(page), *arguments])
+        return code, page.read_text(encoding="utf-8")
+
+    return run
+
+
+def test_a_dashboard_is_previewed_without_metrics(preview):
+    code, page = preview()
+    assert code == 0
+    assert "Preview without metrics" in page
+    assert "&lt;silent&gt; <b>In alarm</b>" in page
+
+
+def test_every_refreshes_the_page_until_it_is_interrupted(preview, monkeypatch):
+    ranges = []
+
+    def read(wanted, client, *, now_ms, minutes):
+        ranges.append(minutes)
+        if len(ranges) == 2:
+            raise KeyboardInterrupt
+        return Recorded(rows=(), start_ms=now_ms, minutes=minutes)
+
+    monkeypatch.setattr("shardlane_lab.dashboard.local_metrics", read)
+    code, page = preview("--up", "http://127.0.0.1:9", "--every", "1", "--minutes", "5")
+    assert (code, ranges) == (130, [5, 5])
+    assert '<meta http-equiv="refresh" content="1">' in page

@@ -170,10 +170,13 @@ def handled_count(
         return None
     places = {number: place for place, number in enumerate(numbers)}
     reported = [_member(item, "itemIdentifier") for item in failures]
-    if not all(isinstance(each, str) and each in places for each in reported):
+    if not all(isinstance(each, str) and each for each in reported):
+        return None
+    known = [places[each] for each in reported if each in places]
+    if len(known) < len(reported) and config.undocumented.unknown_identifier == "fail-batch":
         return None
     # A shard's records are in the order of their numbers, so the lowest place is the lowest one.
-    return min(places[each] for each in reported)
+    return min(known, default=len(numbers))
 
 
 def _member(payload: Any, name: str) -> Any:
@@ -206,15 +209,27 @@ class Decision:
 def after_invoke(batch: Batch, handled: int | None, config: MappingConfig) -> Decision:
     """What follows from the answer; ``batch.invokes`` counts the invocation already."""
     if handled:
-        # Progress: what is left starts with a count of its own.
-        rest = batch.records[handled:]
-        todo = (Batch(rest),) if rest else ()
-        return Decision(handled=batch.records[:handled], todo=todo)
+        return _after_progress(batch, handled, config)
     halved = config.bisect_batch_on_function_error and (
         handled is None or config.undocumented.first_reported_is_halved
     )
     if halved and len(batch.records) > 1:
         return Decision(todo=_halves(batch))
+    return _retry(batch, config)
+
+
+def _after_progress(batch: Batch, handled: int, config: MappingConfig) -> Decision:
+    done, rest = batch.records[:handled], replace(batch, records=batch.records[handled:])
+    if not rest.records:
+        return Decision(handled=done)
+    if config.undocumented.progress_restarts_retries:
+        return Decision(handled=done, todo=(Batch(rest.records),))
+    if config.bisect_batch_on_function_error and config.undocumented.partial_split_is_free:
+        return Decision(handled=done, todo=(rest,))
+    return replace(_retry(rest, config), handled=done, pause_s=0.0)
+
+
+def _retry(batch: Batch, config: MappingConfig) -> Decision:
     if INFINITE != config.maximum_retry_attempts <= batch.retries:
         return Decision(given_up=GivenUp(batch, "RetryAttemptsExhausted"))
     again = replace(batch, retries=batch.retries + 1)
@@ -251,6 +266,8 @@ def before_invoke(
         expired += 1
     if not expired:
         return Decision(todo=(batch,))
+    if config.undocumented.age_takes_whole_batch:
+        expired = len(batch.records)
     old = replace(batch, records=batch.records[:expired])
     rest = replace(batch, records=batch.records[expired:])
     return Decision(

@@ -140,7 +140,7 @@ def _parsed(text: str) -> dict[str, Any]:
     if unknown:
         raise FilterError(
             f"the filter pattern {text!r} names {', '.join(unknown)}, "
-            f"allowed: data, {', '.join(METADATA)}"
+            f"but the valid keys are data, {', '.join(METADATA)}"
         )
     _check(pattern, text)
     _check_data(pattern, text)
@@ -179,12 +179,14 @@ def _check_rule(rule: Any, text: str) -> None:
         return
     if len(rule) != 1 or next(iter(rule)) not in _RULES:
         raise FilterError(
-            f"the filter pattern {text!r}: the rule {dict(rule)} is not understood, "
-            f"allowed: {', '.join(_RULES)}"
+            f"the filter pattern {text!r}: the rule {dict(rule)} is not supported; "
+            f"valid rules are {', '.join(_RULES)}"
         )
     name, argument = next(iter(rule.items()))
     if name == "numeric" and not _is_numeric(argument):
-        raise FilterError(f"the filter pattern {text!r}: numeric takes pairs of sign and number")
+        raise FilterError(
+            f"the filter pattern {text!r}: numeric takes pairs of operator and number"
+        )
 
 
 def _is_numeric(argument: Any) -> bool:

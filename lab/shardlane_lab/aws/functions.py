@@ -177,7 +177,7 @@ def _body(event: Mapping[str, Any]) -> bytes:
     if len(body) > MAX_REQUEST_BYTES:
         raise InvocationRefused(
             "RequestEntityTooLargeException",
-            f"the event has {len(body)} bytes, allowed: {MAX_REQUEST_BYTES}",
+            f"the event has {len(body)} bytes; the maximum is {MAX_REQUEST_BYTES}",
         )
     return body
 

@@ -42,8 +42,21 @@ _OTHERS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Undocumented:
-    """What AWS does not say and nobody has recorded. The defaults are the cautious answers."""
+    """Mapping behavior that AWS does not document.
 
+    Each default is the recorded behavior of the service, or else the more conservative choice.
+    """
+
+    unknown_identifier: Literal["fail-batch", "ignore"] = "fail-batch"
+    """The effect of a partial batch response that names a record outside the batch."""
+    progress_restarts_retries: bool = True
+    """Whether the retry count restarts when a partial batch response advances the checkpoint.
+    Otherwise each such response uses one retry."""
+    partial_split_is_free: bool = False
+    """With bisecting and without ``progress_restarts_retries``: whether splitting a batch at the
+    reported record uses no retry."""
+    age_takes_whole_batch: bool = False
+    """Whether one record over the maximum age causes its whole batch to be discarded."""
     first_reported_is_halved: bool = False
     """With bisect on: whether a batch of which the first record is reported is split in halves.
     A split at that record would leave the batch as it is, so without this it is retried whole
@@ -88,19 +101,22 @@ class MappingConfig:
             if or_infinite and value == INFINITE:
                 continue
             if not isinstance(value, int) or not lowest <= value <= highest:
-                allowed = f"{or_infinite}{lowest} to {highest}"
-                raise MappingError(f"{name} is {value!r}, allowed: {allowed}")
+                allowed = f"{or_infinite}an integer from {lowest} to {highest}"
+                raise MappingError(f"{name} must be {allowed}, got {value!r}")
         if len(self.filters) > 5:
-            raise MappingError(f"FilterCriteria has {len(self.filters)} patterns, allowed: up to 5")
+            raise MappingError(
+                f"FilterCriteria must have at most 5 patterns, got {len(self.filters)}"
+            )
         positions = ("TRIM_HORIZON", "LATEST", "AT_TIMESTAMP")
         if self.starting_position not in positions:
             raise MappingError(
-                f"StartingPosition is {self.starting_position!r}, allowed: {', '.join(positions)}"
+                f"StartingPosition must be one of {', '.join(positions)}, "
+                f"got {self.starting_position!r}"
             )
         if (self.starting_position == "AT_TIMESTAMP") != (self.starting_timestamp_s is not None):
             raise MappingError(
-                "StartingPositionTimestamp goes with the StartingPosition AT_TIMESTAMP only, "
-                "which needs it"
+                "StartingPositionTimestamp is required when StartingPosition is AT_TIMESTAMP "
+                "and is not valid otherwise"
             )
 
     def as_properties(self) -> dict[str, Any]:
@@ -129,7 +145,7 @@ RECOMMENDED = MappingConfig(
     event_count_metrics=True,
     on_failure="sqs",
 )
-"""As the CDK construct and the app deploy it, which a test compares."""
+"""The mapping of this repository's app. A test compares the two."""
 
 
 def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
@@ -144,12 +160,13 @@ def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
     types = properties.get("FunctionResponseTypes", [])
     wrong = [each for each in types if each != "ReportBatchItemFailures"]
     if wrong:
-        raise MappingError(f"FunctionResponseTypes has {wrong}, allowed: ReportBatchItemFailures")
+        raise MappingError(f"FunctionResponseTypes must be ReportBatchItemFailures, got {wrong}")
     destination = on_failure(properties)
     kind = destination.split(":")[2] if destination else None
     if kind not in (None, "sqs", "sns", "s3"):
         raise MappingError(
-            f"the on-failure destination {destination!r} is no SQS queue, SNS topic or S3 bucket"
+            f"the on-failure destination must be an SQS queue, SNS topic or S3 bucket, "
+            f"got {destination!r}"
         )
     filters = properties.get("FilterCriteria", {}).get("Filters", [])
     return MappingConfig(

@@ -23,11 +23,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from shardlane_lab.kinesis.account import Account
+from shardlane_lab.kinesis.account import LOCAL_ACCOUNT as LOCAL_ACCOUNT
+from shardlane_lab.kinesis.account import LOCAL_REGION as LOCAL_REGION
 from shardlane_lab.kinesis.http import HttpServer, Reply, Request
 
-LOCAL_REGION, LOCAL_ACCOUNT = Account.region, Account.account
-"""Of every ARN here."""
 INIT_LIMIT_S = 10.0
 """How long the service lets the code outside of the handler run (Lambda quotas)."""
 MAX_RESPONSE_BYTES = 6 * 1024 * 1024 + 100
@@ -43,8 +42,8 @@ _KEPT = ("PATH", "SYSTEMROOT", "TMPDIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD
 """What the interpreter itself may need to start."""
 
 
-def function_arn(name: str) -> str:
-    return f"arn:aws:lambda:{LOCAL_REGION}:{LOCAL_ACCOUNT}:function:{name}"
+def function_arn(name: str, region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT) -> str:
+    return f"arn:aws:lambda:{region}:{account}:function:{name}"
 
 
 def role_arn(name: str) -> str:
@@ -71,6 +70,8 @@ class FunctionConfig:
     log_group: str | None = None
     """The template's log group; ``None`` is the service's ``/aws/lambda/NAME``."""
     role_arn: str | None = None
+    region: str = LOCAL_REGION
+    account: str = LOCAL_ACCOUNT
 
     def __post_init__(self) -> None:
         for name, value, least, most in (
@@ -78,14 +79,16 @@ class FunctionConfig:
             ("memory_mb", self.memory_mb, 128, 32_768),
         ):
             if not least <= value <= most or not value:
-                raise ValueError(f"{self.name}: {name} is {value:g}, allowed: {least} to {most}")
+                raise ValueError(
+                    f"{self.name}: {name} must be from {least} to {most}, got {value:g}"
+                )
         for folder in (self.code_folder, *self.layer_folders):
             if not folder.is_dir():
                 raise ValueError(f"{self.name}: {folder} is not a folder")
 
     @property
     def arn(self) -> str:
-        return function_arn(self.name)
+        return function_arn(self.name, self.region, self.account)
 
     @property
     def identity_arn(self) -> str:
@@ -442,8 +445,8 @@ def sandbox_environment(
         "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
         **config.environment,
         "_HANDLER": config.handler,
-        "AWS_REGION": LOCAL_REGION,
-        "AWS_DEFAULT_REGION": LOCAL_REGION,
+        "AWS_REGION": config.region,
+        "AWS_DEFAULT_REGION": config.region,
         "AWS_EXECUTION_ENV": f"AWS_Lambda_{config.runtime}",
         "AWS_LAMBDA_FUNCTION_NAME": config.name,
         "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": str(config.memory_mb),

@@ -32,8 +32,9 @@ from shardlane_lab.aws.mapping import (
 )
 from shardlane_lab.aws.mapping_config import MappingIdentity
 from shardlane_lab.aws.sandbox import LOCAL_REGION, FunctionConfig, InvokeResult, system_wall_ms
+from shardlane_lab.aws.schedules import ScheduleSpec
 from shardlane_lab.aws.services import LocalAws, create_resources, destination
-from shardlane_lab.aws.template import MappingSpec, ScheduleSpec, Template
+from shardlane_lab.aws.template import MappingSpec, Template
 from shardlane_lab.errors import InvocationRefused, LabError
 from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.limits import Caller, Delays, Limits
@@ -246,7 +247,7 @@ class LocalStack:
         while True:
             await asyncio.sleep(schedule.every_s)
             with contextlib.suppress(InvocationRefused):
-                await self.functions[schedule.function].invoke(schedule.event)
+                await self.functions[schedule.function].invoke(schedule.event_at(system_wall_ms()))
 
     async def _until_reading(self) -> None:
         ready = [mapping.ready.wait() for mapping, _ in self._mappings.values()]
@@ -257,7 +258,7 @@ class LocalStack:
         for part in done:
             await part  # one that ends by itself has failed: this raises why
         if not done:
-            raise LabError("the mappings did not read within a minute")
+            raise LabError("the event source mappings did not start reading within a minute")
 
     # --- what the parts share -----------------------------------------------------------------
 

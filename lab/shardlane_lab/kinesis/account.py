@@ -15,19 +15,21 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import orjson
 
 from shardlane_lab.kinesis import errors
 from shardlane_lab.kinesis.errors import ServiceError
 from shardlane_lab.kinesis.faults import FaultPlan, Site
-from shardlane_lab.kinesis.limits import Caller, Delays, Limits, TokenBucket, limiter
+from shardlane_lab.kinesis.limiters import TokenBucket, limiter
+from shardlane_lab.kinesis.limits import Caller, Delays, Limits
 from shardlane_lab.kinesis.shard import HashKeyRange, Shard, even_ranges
 from shardlane_lab.metric import Datum, Observer, dimensions
 
-if TYPE_CHECKING:
-    from shardlane_lab.kinesis.fan_out import Subscription
+LOCAL_REGION = "us-east-1"
+LOCAL_ACCOUNT = "000000000000"
+"""No real account has this ID."""
 
 
 MS_PER_HOUR = 3_600_000.0
@@ -43,6 +45,14 @@ def full_shard_id(shard_id: str) -> str:
 # --- consumers --------------------------------------------------------------------------------
 
 
+class OpenSubscription(Protocol):
+    """A subscription that the account can end."""
+
+    def fail(self, error: ServiceError) -> None: ...
+
+    def supersede(self) -> None: ...
+
+
 @dataclass(slots=True)
 class ShardAccess:
     """What a consumer did on one shard: its calls, its bytes, its current subscription."""
@@ -51,7 +61,7 @@ class ShardAccess:
     push_bytes: TokenBucket
     subscribed_ms: float = float("-inf")
     """When it last subscribed with success."""
-    subscription: Subscription | None = None
+    subscription: OpenSubscription | None = None
 
 
 @dataclass(slots=True)
@@ -417,10 +427,6 @@ def page(text: str, operation: str) -> Page:
 
 
 class Account:
-    region = "us-east-1"
-    account = "000000000000"
-    """No real account has it."""
-
     def __init__(
         self,
         limits: Limits,
@@ -428,7 +434,11 @@ class Account:
         seed: int,
         observer: Observer | None,
         faults: FaultPlan,
+        region: str = LOCAL_REGION,
+        account: str = LOCAL_ACCOUNT,
     ) -> None:
+        self.region = region
+        self.account = account
         self.limits = limits
         self.delays = delays
         self.faults = faults

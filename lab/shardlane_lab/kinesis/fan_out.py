@@ -8,7 +8,7 @@ from typing import Any
 from shardlane_lab.kinesis import errors
 from shardlane_lab.kinesis.account import Call, Page, ShardAccess, Stream, StreamConsumer
 from shardlane_lab.kinesis.faults import EVENT_KINDS, Fault, FaultKind, Site
-from shardlane_lab.kinesis.limits import limiter
+from shardlane_lab.kinesis.limiters import limiter
 from shardlane_lab.kinesis.records import bytes_of, start_index
 from shardlane_lab.kinesis.shard import Shard, StoredRecord
 from shardlane_lab.kinesis.streams import checked_tags
@@ -121,8 +121,9 @@ def subscribe_to_shard(call: Call) -> Subscription:
     if access.subscription is not None:
         access.subscription.supersede()
     access.subscribed_ms = now_ms
-    access.subscription = Subscription(call, stream, consumer, shard, access, index)
-    return access.subscription
+    subscription = Subscription(call, stream, consumer, shard, access, index)
+    access.subscription = subscription
+    return subscription
 
 
 def _admit(call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAccess) -> None:

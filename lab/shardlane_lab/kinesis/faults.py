@@ -15,7 +15,6 @@ file::
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from enum import Enum
@@ -27,7 +26,7 @@ from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveInt
 from pydantic.dataclasses import dataclass as checked_dataclass
 
 from shardlane_lab.kinesis.errors import ServiceError
-from shardlane_lab.kinesis.limits import STRICT, from_table, read_toml
+from shardlane_lab.kinesis.limits import STRICT, from_table, read_table_file
 from shardlane_lab.kinesis.shape import service_operations
 
 
@@ -114,12 +113,13 @@ class Fault:
     def __post_init__(self) -> None:
         """A rule that can never fire is a mistake."""
         if self.kind is FaultKind.LATENCY and self.ms < 0:
-            raise ValueError(f"ms of a latency must not be negative: {self.ms}")
+            raise ValueError(f"ms of a latency fault must be 0 or more, got {self.ms}")
         if self.operation is None:
             return
         if self.operation not in service_operations():
             raise ValueError(
-                f"operation {self.operation!r} is none of Kinesis', e.g. GetRecords, PutRecords, "
+                f"operation {self.operation!r} is not a Kinesis operation such as "
+                "GetRecords, PutRecords, "
                 f"SubscribeToShard"
             )
         places = _PLACES.get(self.kind, (self.operation,))
@@ -215,15 +215,5 @@ def fault_plan(values: object) -> FaultPlan:
 
 
 def read_fault_plan(path: Path) -> FaultPlan:
-    """From a ``.toml`` or ``.json`` file. Raises ``ValueError`` or ``OSError`` that names it."""
-    if path.suffix == ".json":
-        try:
-            values = json.loads(path.read_bytes())
-        except ValueError as error:
-            raise ValueError(f"{path} is not JSON: {error}") from None
-    else:
-        values = read_toml(path)
-    try:
-        return fault_plan(values)
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}") from None
+    """Reads a TOML or JSON file. Raises ``ValueError`` with the file name."""
+    return read_table_file(path, fault_plan)

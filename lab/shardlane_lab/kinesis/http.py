@@ -146,7 +146,9 @@ class HttpServer:
             )
         except OSError as error:
             why = os.strerror(error.errno or 0)
-            raise LabError(f"port {port} of {HOST}: {why}; 0 takes any free one") from error
+            raise LabError(
+                f"cannot listen on port {port} of {HOST}: {why}. Use 0 for a free port"
+            ) from error
         bound: int = self._server.sockets[0].getsockname()[1]
         return bound
 

@@ -1,4 +1,4 @@
-"""The service's limits and delays: what they are, how they count, and a file that changes them.
+"""The service's limits and delays: their defaults, and the file that changes them.
 
 ::
 
@@ -17,8 +17,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import field
 from enum import Enum
 from pathlib import Path
@@ -34,6 +33,11 @@ from pydantic import (
     ValidationError,
 )
 from pydantic.dataclasses import dataclass
+
+from shardlane_cli.files import InputError, read_json, read_toml
+from shardlane_lab.kinesis.limiters import LimiterShape, WindowLimiter
+from shardlane_lab.kinesis.limiters import TokenBucket as TokenBucket
+from shardlane_lab.kinesis.limiters import limiter as limiter
 
 T = TypeVar("T")
 
@@ -90,6 +94,8 @@ class Limits:
     """GetRecords calls, shared by all readers of the shard (``records.py`` refuses them)."""
     get_records_burst: PositiveFloat = 5
     """Calls at once after a pause."""
+    get_records_shape: LimiterShape = LimiterShape.TOKEN_BUCKET
+    """The token bucket fits the published measurement best. The windows ignore the burst."""
     read_bytes_per_s: PositiveFloat | None = 2 * MIB
     """GetRecords bytes, shared by all readers of the shard."""
     write_bytes_per_s: PositiveFloat | None = MIB
@@ -137,58 +143,18 @@ class Limits:
         off: dict[str, Any] = dict.fromkeys((*rates, *counts, *others))
         return cls(**off)
 
+    def get_records_limiter(self) -> TokenBucket | WindowLimiter:
+        """Creates the limiter for the GetRecords calls of one shard."""
+        shape = self.get_records_shape
+        if self.get_records_per_s is None or shape is LimiterShape.TOKEN_BUCKET:
+            return limiter(self.get_records_per_s, self.get_records_burst)
+        return WindowLimiter(self.get_records_per_s, sliding=shape is LimiterShape.SLIDING_WINDOW)
+
     def __post_init__(self) -> None:
         for operation in self.calls_per_s or {}:
             if operation not in CALLS_PER_S:
                 known = ", ".join(CALLS_PER_S)
-                raise ValueError(f"calls_per_s: {operation!r} is none of {known}")
-
-
-class TokenBucket:
-    """``burst`` at once, refilled at ``rate_per_s``; a charge may take the level below zero.
-
-    ``allows`` and ``charge`` are apart because a call may have to pass several limits, and a
-    refused call uses up none of them; and because Lambda's poller is charged without being asked.
-
-    An amount over ``burst`` passes when the bucket is full, and its debt holds up what follows:
-    otherwise a record larger than a second's worth could never be written. AWS does not say how it
-    counts; of the shapes tried, this one fits the published measurement.
-    """
-
-    def __init__(self, rate_per_s: float, burst: float) -> None:
-        self._rate_per_ms = rate_per_s / 1000.0
-        self._burst = burst
-        self._tolerance = rate_per_s * 1e-6
-        """An epoch in milliseconds, as a float, is exact to a quarter of a microsecond: a call at
-        the very moment its turn comes must pass."""
-        self._level = burst
-        self._at_ms = float("-inf")
-
-    def _refill(self, now_ms: float) -> None:
-        if now_ms > self._at_ms:
-            grown = self._level + (now_ms - self._at_ms) * self._rate_per_ms
-            self._level = min(self._burst, grown)
-            self._at_ms = now_ms
-
-    def allows(self, now_ms: float, amount: float) -> bool:
-        self._refill(now_ms)
-        return self._level + self._tolerance >= min(amount, self._burst)
-
-    def charge(self, now_ms: float, amount: float) -> None:
-        self._refill(now_ms)
-        self._level -= amount
-
-    def ready_ms(self, now_ms: float, amount: float) -> float:
-        """The earliest time from ``now_ms`` on at which ``amount`` is allowed."""
-        self._refill(now_ms)
-        missing = min(amount, self._burst) - self._level
-        return now_ms + max(0.0, missing) / self._rate_per_ms
-
-
-def limiter(rate_per_s: float | None, burst: float | None = None) -> TokenBucket:
-    """``rate_per_s`` None is no limit, ``burst`` None is one second's worth."""
-    rate_per_s = math.inf if rate_per_s is None else rate_per_s
-    return TokenBucket(rate_per_s, rate_per_s if burst is None else burst)
+                raise ValueError(f"a key of calls_per_s must be one of {known}, got {operation!r}")
 
 
 # --- delays -----------------------------------------------------------------------------------
@@ -224,9 +190,14 @@ class Delays:
 
     def __post_init__(self) -> None:
         if self.get_records_high_ms < self.get_records_low_ms:
-            raise ValueError("get_records_high_ms must not be under get_records_low_ms")
+            raise ValueError(
+                "get_records_high_ms must be at least get_records_low_ms "
+                f"({self.get_records_low_ms:g}), got {self.get_records_high_ms:g}"
+            )
         if self.push_client_tail_share > 1:
-            raise ValueError("push_client_tail_share is a share: between 0 and 1")
+            raise ValueError(
+                f"push_client_tail_share must be from 0 to 1, got {self.push_client_tail_share:g}"
+            )
 
     @classmethod
     def none(cls) -> Delays:
@@ -306,12 +277,12 @@ def _problem(error: Mapping[str, Any], kind: Any, below: Mapping[str, Any]) -> s
     table = below[place[0]] if len(place) > 1 else kind
     known = {each.name: str(each.type) for each in dataclasses.fields(table)}
     if error["type"] == "unexpected_keyword_argument":
-        return f"{where}unknown key; known are {', '.join(known)}"
+        return f"{where}unknown key; valid keys are {', '.join(known)}"
     found = "off" if error["input"] is None else error["input"]
     allowed = error["msg"].replace("Input should", "must")
     if table is Limits and "None" in known.get(place[-1], ""):
         allowed += ", or 'off' for no limit"
-    return f"{where}{allowed}; found {found!r}"
+    return f"{where}{allowed}, got {found!r}"
 
 
 @dataclass(frozen=True, slots=True, config=STRICT)
@@ -323,7 +294,7 @@ class ServiceSettings:
 def service_settings(values: object) -> ServiceSettings:
     """What a parsed file says. Raises ``ValueError`` that names what is wrong."""
     if not isinstance(values, Mapping):
-        raise ValueError("settings are a table with the keys limits and delays")
+        raise ValueError("the settings must be a table with the keys limits and delays")
     given = dict(values)
     if isinstance(given.get("limits"), Mapping):
         limits = given["limits"].items()
@@ -332,24 +303,22 @@ def service_settings(values: object) -> ServiceSettings:
         delays = dict(given["delays"])
         base = delays.pop("base", "none")
         if base not in ("none", "measured"):
-            raise ValueError(f"delays.base {base!r} is none of none, measured")
+            raise ValueError(f"delays.base must be 'none' or 'measured', got {base!r}")
         known = Delays.measured() if base == "measured" else Delays()
         given["delays"] = dataclasses.asdict(known) | delays
     return from_table(ServiceSettings, given, limits=Limits, delays=Delays)
 
 
 def read_service_settings(path: Path) -> ServiceSettings:
-    """From a TOML file. Raises ``ValueError`` or ``OSError`` that names it."""
-    values = read_toml(path)
+    """Reads a TOML file. Raises ``ValueError`` with the file name."""
+    return read_table_file(path, service_settings)
+
+
+def read_table_file(path: Path, convert: Callable[[object], T]) -> T:
+    """Converts the contents of a TOML or JSON file. Raises ``ValueError`` with the file name."""
     try:
-        return service_settings(values)
+        return convert(read_json(path) if path.suffix == ".json" else read_toml(path))
+    except InputError as error:
+        raise ValueError(str(error)) from error
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
-
-
-def read_toml(path: Path) -> dict[str, Any]:
-    """Raises ``ValueError`` or ``OSError`` that names the file."""
-    try:
-        return tomllib.loads(path.read_bytes().decode("utf-8"))
-    except ValueError as error:
-        raise ValueError(f"{path} is not TOML: {error}") from None

@@ -18,7 +18,7 @@ from shardlane_lab.kinesis import (
     records,
     streams,
 )
-from shardlane_lab.kinesis.account import Account, Call
+from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION, Account, Call
 from shardlane_lab.kinesis.fan_out import Subscription
 from shardlane_lab.kinesis.faults import FaultKind, FaultPlan
 from shardlane_lab.kinesis.limits import Caller, Delays, Limits
@@ -47,9 +47,22 @@ def local_operations() -> frozenset[str]:
 
 
 class Kinesis:
-    """One account in one region.
+    """A model of Kinesis Data Streams for one account in one Region.
 
-    ``observer`` is told the metrics that the service publishes in ``AWS/Kinesis``.
+    Args:
+        limits: The quotas to enforce. The default is the quotas of the service.
+        delays: How long calls and deliveries take. The default is no delay.
+        seed: The seed for delays and sequence numbers.
+        observer: Receives the metrics that the service publishes in ``AWS/Kinesis``.
+        faults: The faults to inject.
+        region: The Region in ARNs and error messages.
+        account: The account ID in ARNs and error messages.
+
+    Example:
+        ```python
+        kinesis = Kinesis(region="eu-west-1")
+        kinesis.call("CreateStream", {"StreamName": "orders", "ShardCount": 1}, now_ms=0)
+        ```
     """
 
     def __init__(
@@ -60,6 +73,8 @@ class Kinesis:
         seed: int = 0,
         observer: Observer | None = None,
         faults: FaultPlan | None = None,
+        region: str = LOCAL_REGION,
+        account: str = LOCAL_ACCOUNT,
     ) -> None:
         self.account = Account(
             limits or Limits(),
@@ -67,6 +82,8 @@ class Kinesis:
             seed,
             observer,
             faults or FaultPlan(),
+            region,
+            account,
         )
         self._put_random = self.account.random("put")
         self._read_random = self.account.random("get-records")

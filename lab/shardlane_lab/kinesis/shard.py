@@ -17,7 +17,8 @@ from typing import Any
 
 import orjson
 
-from shardlane_lab.kinesis.limits import Limits, limiter
+from shardlane_lab.kinesis.limiters import limiter
+from shardlane_lab.kinesis.limits import Limits
 
 # --- hash keys --------------------------------------------------------------------------------
 
@@ -211,7 +212,7 @@ class Shard:
         self.numbers = SequenceNumbers(born_ms, number, random)
         self.watchers: set[Callable[[], None]] = set()
         """Told when something was written or the shard closed."""
-        self.read_calls = limiter(limits.get_records_per_s, limits.get_records_burst)
+        self.read_calls = limits.get_records_limiter()
         self.read_bytes = limiter(limits.read_bytes_per_s)
         self.write_bytes = limiter(limits.write_bytes_per_s)
         self.write_records = limiter(limits.write_records_per_s)

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from shardlane_lab.aws.template import Resolver, Stack
+from shardlane_lab.aws.assembly import Stack
+from shardlane_lab.aws.intrinsics import Resolver
 from shardlane_lab.errors import TemplateError
 
 TEMPLATE: dict[str, Any] = {
@@ -67,7 +68,7 @@ def test_a_value_is_resolved(value: Any, expected: Any) -> None:
         ({"Fn::GetAtt": ["Q", "Nothing"]}, "S/Q (AWS::SQS::Queue): Fn::GetAtt of 'Nothing'"),
         ({"Fn::Select": [3, ["a"]]}, "Fn::Select of 3 in a list of 1"),
         ({"Fn::If": ["Unknown", 1, 2]}, "the condition 'Unknown' is not defined"),
-        ({"Fn::Transform": {}}, "Fn::Transform is not understood"),
+        ({"Fn::Transform": {}}, "Fn::Transform is not supported"),
     ],
 )
 def test_what_has_no_value_here_says_so(value: Any, said: str) -> None:

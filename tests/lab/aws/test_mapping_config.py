@@ -30,7 +30,10 @@ def test_a_range_includes_its_ends_and_nothing_beyond(
     for value in (lowest - 1, highest + 1):
         with pytest.raises(MappingError) as caught:
             mapping_config({"StartingPosition": "LATEST", name: value})
-        assert str(caught.value) == f"{name} is {value}, allowed: {lowest} to {highest}"
+        assert (
+            str(caught.value)
+            == f"{name} must be an integer from {lowest} to {highest}, got {value}"
+        )
 
 
 @pytest.mark.parametrize("age_s", [-1, 60, 604_800])
@@ -42,7 +45,9 @@ def test_a_maximum_age_is_infinite_or_a_minute_to_a_week(age_s: int) -> None:
 @pytest.mark.parametrize("age_s", [-2, 0, 59, 604_801])
 def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
     values = {"StartingPosition": "LATEST", "MaximumRecordAgeInSeconds": age_s}
-    with pytest.raises(MappingError, match=r"allowed: -1 \(infinite\) or 60 to 604800"):
+    with pytest.raises(
+        MappingError, match=r"must be -1 \(infinite\) or an integer from 60 to 604800"
+    ):
         mapping_config(values)
 
 
@@ -50,16 +55,16 @@ def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
     ("properties", "said"),
     [
         ({}, "StartingPosition is missing"),
-        ({"StartingPosition": "NEWEST"}, "StartingPosition is 'NEWEST', allowed: TRIM_HORIZON"),
-        ({"StartingPosition": "AT_TIMESTAMP"}, "StartingPositionTimestamp goes with"),
+        ({"StartingPosition": "NEWEST"}, "StartingPosition must be one of TRIM_HORIZON"),
+        ({"StartingPosition": "AT_TIMESTAMP"}, "StartingPositionTimestamp is required when"),
         (
             {"StartingPosition": "LATEST", "StartingPositionTimestamp": 1.0},
-            "StartingPositionTimestamp goes with",
+            "StartingPositionTimestamp is required when",
         ),
         ({"StartingPosition": "LATEST", "BatchSize": "100"}, "BatchSize is '100'"),
         (
             {"StartingPosition": "LATEST", "FunctionResponseTypes": ["ReportItems"]},
-            "FunctionResponseTypes has ['ReportItems'], allowed: ReportBatchItemFailures",
+            "FunctionResponseTypes must be ReportBatchItemFailures, got ['ReportItems']",
         ),
         (
             {"StartingPosition": "LATEST", "ProvisionedPollerConfig": {}},
@@ -70,7 +75,7 @@ def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
                 "StartingPosition": "LATEST",
                 "FilterCriteria": {"Filters": [{"Pattern": "{}"}] * 6},
             },
-            "FilterCriteria has 6 patterns, allowed: up to 5",
+            "FilterCriteria must have at most 5 patterns, got 6",
         ),
     ],
 )

@@ -251,11 +251,11 @@ def test_an_unknown_function_name_lists_those_that_there_are(app: SynthesizedApp
     [
         (
             {"F": function(Environment={"Variables": {"X": {"Fn::GetAZs": ""}}})},
-            "S/F: the intrinsic function Fn::GetAZs is not understood",
+            "S/F: the intrinsic function Fn::GetAZs is not supported",
         ),
         (
             {"F": function(Environment={"Variables": {"X": ref("Nothing")}})},
-            "S/F: 'Nothing' is no resource of the stack S",
+            "S/F: 'Nothing' is not a resource of the stack S",
         ),
         (
             {"F": function(Environment={"Variables": {"X": {"Fn::ImportValue": "Other:X"}}})},
@@ -265,14 +265,17 @@ def test_an_unknown_function_name_lists_those_that_there_are(app: SynthesizedApp
             {"F": function(Layers=["arn:aws:lambda:us-east-1:1:layer:powertools:7"])},
             "S/F: the layer arn:aws:lambda:us-east-1:1:layer:powertools:7 is not part of the app",
         ),
-        ({"F": function(Timeout=5401)}, "S/F: handle-orders: timeout_s is 5401"),
+        (
+            {"F": function(Timeout=5401)},
+            "S/F: handle-orders: timeout_s must be from 0 to 5400, got 5401",
+        ),
         (
             {"F": function(), "M": mapping("arn:aws:sqs:us-east-1:1:queue", ref("F"))},
-            "S/M: the source 'arn:aws:sqs:us-east-1:1:queue' is no Kinesis stream",
+            "S/M: the source 'arn:aws:sqs:us-east-1:1:queue' is not a Kinesis stream",
         ),
         (
             {"M": mapping(STREAM_ARN, "nobody")},
-            "M: its function 'nobody' cannot run here",
+            "M: the function 'nobody' cannot run locally",
         ),
     ],
 )
@@ -288,10 +291,13 @@ def test_what_is_not_understood_is_named_with_its_resource(
 @pytest.mark.parametrize(
     ("parameter", "said"),
     [
-        ({"ParallelizationFactor": 11}, "S/M: ParallelizationFactor is 11, allowed: 1 to 10"),
+        (
+            {"ParallelizationFactor": 11},
+            "S/M: ParallelizationFactor must be an integer from 1 to 10, got 11",
+        ),
         (
             {"DestinationConfig": {"OnFailure": {"Destination": "arn:aws:sns2:r:1:t"}}},
-            "S/M: the on-failure destination 'arn:aws:sns2:r:1:t' is no SQS queue",
+            "S/M: the on-failure destination must be an SQS queue.* got 'arn:aws:sns2:r:1:t'",
         ),
     ],
 )
@@ -312,5 +318,57 @@ def test_a_folder_without_an_assembly_says_what_makes_one(tmp_path: Path) -> Non
 def test_a_damaged_template_is_named(app: SynthesizedApp) -> None:
     app.stack("S", {})
     (app.folder / "S.template.json").write_text("{", encoding="utf-8")
-    with pytest.raises(TemplateError, match=r"S.template.json is not JSON"):
+    with pytest.raises(TemplateError, match=r"S.template.json:1: invalid JSON"):
         read_assembly(app.folder)
+
+
+def test_region_and_account_are_used_in_arns(app):
+    described = function(Environment={"Variables": {"STREAM": attribute("A")}})
+    app.stack("S", {"A": stream(), "F": described}, assets=("code",))
+    (found,) = read_assembly(app.folder, region="eu-west-1", account="111122223333").functions
+    assert found.environment["STREAM"] == "arn:aws:kinesis:eu-west-1:111122223333:stream/orders"
+    assert found.arn == "arn:aws:lambda:eu-west-1:111122223333:function:handle-orders"
+
+
+def test_inline_code_with_a_mapping_is_run(app):
+    inline = function(Handler="index.handler", Code={"ZipFile": "handler = print"})
+    app.stack("S", {"A": stream(), "F": inline, "M": mapping(attribute("A"), ref("F"))})
+    (found,) = read_assembly(app.folder).functions
+    assert (found.code_folder / "index.py").read_text() == "handler = print"
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        ref("Live"),
+        {"Fn::Join": ["", [{"Fn::Select": [6, {"Fn::Split": [":", ref("Live")]}]}, ":live"]]},
+    ],
+)
+def test_a_mapping_on_an_alias_invokes_the_function(app, target):
+    alias = {"Type": "AWS::Lambda::Alias", "Properties": {"FunctionName": ref("F"), "Name": "live"}}
+    resources = {
+        "A": stream(),
+        "F": function(),
+        "Live": alias,
+        "M": mapping(attribute("A"), target),
+    }
+    app.stack("S", resources, assets=("code",))
+    assert read_assembly(app.folder).mappings[0].function == "handle-orders"
+
+
+def test_an_input_transformer_makes_each_scheduled_event_different(app):
+    transformer = {
+        "InputPathsMap": {"id": "$.id", "time": "$.time"},
+        "InputTemplate": '{"id": "run:<id>", "at": <time>, "text": "<b>"}',
+    }
+    rule = {
+        "ScheduleExpression": "rate(2 minutes)",
+        "Targets": [{"Arn": attribute("F"), "InputTransformer": transformer}],
+    }
+    resources = {"F": function(), "R": {"Type": "AWS::Events::Rule", "Properties": rule}}
+    (schedule,) = read_assembly(app.stack("S", resources, assets=("code",)).folder).schedules
+    first, second = schedule.event_at(60_000), schedule.event_at(60_000)
+    assert (first["at"], first["text"]) == ("1970-01-01T00:01:00Z", "<b>")
+    assert uuid.UUID(first["id"].removeprefix("run:")) != uuid.UUID(
+        second["id"].removeprefix("run:")
+    )

@@ -69,14 +69,17 @@ def test_a_json_file_is_a_plan_and_a_plan_shows_itself_so(tmp_path: Path) -> Non
     ("values", "words"),
     [
         ([], "must be an object"),
-        ({"faults": []}, "faults: unknown key; known are seed, fault"),
-        ({"fault": [3]}, "fault.1: must be an object; found 3"),
+        ({"faults": []}, "faults: unknown key; valid keys are seed, fault"),
+        ({"fault": [3]}, "fault.1: must be an object, got 3"),
         ({"fault": [{"kind": "boom"}]}, "fault.1.kind: must be 'throttle', "),
-        ({"fault": [{"kind": "silence", "prob": 1}]}, "prob: unknown key; known are kind, "),
-        ({"fault": [{"kind": "silence", "probability": 2}]}, "less than or equal to 1; found 2"),
-        ({"fault": [{"kind": "latency", "ms": -1}]}, "must not be negative"),
+        ({"fault": [{"kind": "silence", "prob": 1}]}, "prob: unknown key; valid keys are kind, "),
+        ({"fault": [{"kind": "silence", "probability": 2}]}, "less than or equal to 1, got 2"),
+        ({"fault": [{"kind": "latency", "ms": -1}]}, "must be 0 or more"),
         ({"fault": [{"kind": "latency", "ms": float("inf")}]}, "must be a finite number"),
-        ({"fault": [{"kind": "throttle", "operation": "GetRecord"}]}, "'GetRecord' is none of"),
+        (
+            {"fault": [{"kind": "throttle", "operation": "GetRecord"}]},
+            "'GetRecord' is not a Kinesis operation",
+        ),
         (
             {"fault": [{"kind": "silence", "operation": "GetRecords"}]},
             "silence happens at SubscribeToShard only, not at GetRecords",
@@ -95,5 +98,5 @@ def test_a_wrong_plan_says_what_is_wrong(values: Any, words: str) -> None:
 def test_a_file_that_cannot_be_parsed_is_named(tmp_path: Path) -> None:
     path = tmp_path / "faults.toml"
     path.write_text("kind = ")
-    with pytest.raises(ValueError, match=r"faults\.toml is not TOML"):
+    with pytest.raises(ValueError, match=r"faults\.toml:1: invalid TOML"):
         read_fault_plan(path)

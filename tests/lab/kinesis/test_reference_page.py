@@ -71,7 +71,7 @@ def test_every_field_of_a_rule_is_named() -> None:
 
 
 def test_every_operation_that_is_missing_is_named_and_no_other() -> None:
-    missing = re.search(r"- \*\*Not there\*\*.*?(?=\n- )", PAGE, re.S)
+    missing = re.search(r"- \*\*Unsupported operations\*\*.*?(?=\n- )", PAGE, re.S)
     assert missing is not None
     named = set(re.findall(r"`(\w+)`", missing[0])) - {"UnknownOperationException"}
     assert named == service_operations() - local_operations()

@@ -41,21 +41,27 @@ def test_rates_of_control_calls_can_be_given(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("values", "words"),
     [
-        ([], "settings are a table"),
-        ({"limit": {}}, "limit: unknown key; known are limits, delays"),
-        ({"limits": {"reads": 3}}, r"limits\.reads: unknown key; known are get_records_per_s, "),
+        ([], "settings must be a table"),
+        ({"limit": {}}, "limit: unknown key; valid keys are limits, delays"),
+        (
+            {"limits": {"reads": 3}},
+            r"limits\.reads: unknown key; valid keys are get_records_per_s, ",
+        ),
         (
             {"limits": {"get_records_per_s": "5"}},
-            "must be a valid number, or 'off' for no limit; found '5'",
+            "must be a valid number, or 'off' for no limit, got '5'",
         ),
-        ({"limits": {"get_records_per_s": 0}}, "greater than 0, or .* found 0"),
-        ({"limits": {"records_per_read": "off"}}, "must be a valid integer; found 'off'"),
+        ({"limits": {"get_records_per_s": 0}}, "greater than 0, or .* got 0"),
+        ({"limits": {"records_per_read": "off"}}, "must be a valid integer, got 'off'"),
         ({"limits": {"get_records_per_s": float("nan")}}, "must be a finite number"),
-        ({"limits": {"calls_per_s": {"GetRecords": 5}}}, "'GetRecords' is none of AddTagsToStream"),
+        (
+            {"limits": {"calls_per_s": {"GetRecords": 5}}},
+            "one of AddTagsToStream.* got 'GetRecords'",
+        ),
         ({"limits": {"calls_per_s": {"ListStreams": -5}}}, "ListStreams: must be greater than 0"),
-        ({"delays": {"base": "slow"}}, r"delays\.base 'slow' is none of none, measured"),
-        ({"delays": {"push_spread_ms": -1}}, "must be greater than or equal to 0; found -1"),
-        ({"delays": {"push_ms": 1}}, r"delays\.push_ms: unknown key; known are put_base_ms, "),
+        ({"delays": {"base": "slow"}}, r"delays\.base must be 'none' or 'measured', got 'slow'"),
+        ({"delays": {"push_spread_ms": -1}}, "must be greater than or equal to 0, got -1"),
+        ({"delays": {"push_ms": 1}}, r"delays\.push_ms: unknown key; valid keys are put_base_ms, "),
     ],
 )
 def test_a_wrong_file_says_what_is_wrong(values: Any, words: str) -> None:
@@ -67,5 +73,5 @@ def test_a_wrong_file_says_what_is_wrong(values: Any, words: str) -> None:
 def test_a_file_that_is_not_toml_is_named(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "service.toml"
     path.write_bytes(content)
-    with pytest.raises(ValueError, match=r"service\.toml is not TOML"):
+    with pytest.raises(ValueError, match=r"service\.toml:1: invalid TOML"):
         read_service_settings(path)

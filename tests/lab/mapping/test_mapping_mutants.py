@@ -21,13 +21,13 @@ REFUSED_END_TEST = (
 MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     "the highest reported number becomes the checkpoint": (
         "batches",
-        "return min(places[each] for each in reported)",
-        "return max(places[each] for each in reported)",
+        "return min(known, default=len(numbers))",
+        "return max(known, default=len(numbers))",
         ("partial", "the_lowest_reported_number_is_the_checkpoint"),
     ),
     "a malformed identifier is skipped": (
         "batches",
-        "if not all(isinstance(each, str) and each in places for each in reported):",
+        "if not all(isinstance(each, str) and each for each in reported):",
         "reported = [each for each in reported if each in places]\n    if not reported:",
         ("partial", "a_good_identifier_beside_a_malformed_one_fails_the_whole_batch"),
     ),
@@ -45,8 +45,8 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     ),
     "the second half goes first": (
         "batches",
-        "return Decision(todo=_halves(batch))\n    if INFINITE",
-        "return Decision(todo=_halves(batch)[::-1])\n    if INFINITE",
+        "return Decision(todo=_halves(batch))\n    return _retry",
+        "return Decision(todo=_halves(batch)[::-1])\n    return _retry",
         ("bisect", "a_failed_batch_is_split_in_two_and_the_first_half_goes_first"),
     ),
     "a split starts the count of retries anew": (

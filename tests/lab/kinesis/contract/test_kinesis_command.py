@@ -80,7 +80,7 @@ def test_tls_serves_the_certificate_that_it_writes(tmp_path: Path) -> None:
     ("option", "content", "words"),
     [
         ("--faults", None, "{path}: No such file or directory"),
-        ("--faults", "kind = ", "{path} is not TOML"),
+        ("--faults", "kind = ", "{path}:1: invalid TOML"),
         (
             "--faults",
             '[[fault]]\nkind = "throttle"\n[[fault]]\nkind = "boom"\n',

@@ -1,0 +1,264 @@
+"""Resolves CloudFormation intrinsic functions to local names and ARNs."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from shardlane_lab.aws.assembly import Stack
+from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, function_arn
+from shardlane_lab.errors import TemplateError
+
+_TYPES: Mapping[str, tuple[str, str]] = {
+    "AWS::Kinesis::Stream": ("Name", "arn:aws:kinesis:{at}:stream/{name}"),
+    "AWS::Kinesis::StreamConsumer": ("ConsumerName", "{stream}/consumer/{name}:0"),
+    "AWS::Lambda::Function": ("FunctionName", "arn:aws:lambda:{at}:function:{name}"),
+    "AWS::Lambda::LayerVersion": ("", "arn:aws:lambda:{at}:layer:{name}:1"),
+    "AWS::SQS::Queue": ("QueueName", "arn:aws:sqs:{at}:{name}"),
+    "AWS::SNS::Topic": ("TopicName", "arn:aws:sns:{at}:{name}"),
+    "AWS::S3::Bucket": ("BucketName", "arn:aws:s3:::{name}"),
+    "AWS::DynamoDB::Table": ("TableName", "arn:aws:dynamodb:{at}:table/{name}"),
+    "AWS::DynamoDB::GlobalTable": ("TableName", "arn:aws:dynamodb:{at}:table/{name}"),
+    "AWS::Logs::LogGroup": ("LogGroupName", "arn:aws:logs:{at}:log-group:{name}:*"),
+    "AWS::IAM::Role": ("RoleName", "arn:aws:iam::{account}:role/{name}"),
+    "AWS::KMS::Key": ("", "arn:aws:kms:{at}:key/{name}"),
+    "AWS::CloudWatch::Alarm": ("AlarmName", "arn:aws:cloudwatch:{at}:alarm:{name}"),
+    "AWS::CloudWatch::CompositeAlarm": ("AlarmName", "arn:aws:cloudwatch:{at}:alarm:{name}"),
+}
+"""Where a type keeps the name that the author chose, and its ARN. The service puts the time of its
+making at the end of a stream consumer's ARN, which no template knows: here it is 0."""
+_REF_IS_ARN = ("AWS::SNS::Topic", "AWS::Kinesis::StreamConsumer", "AWS::Lambda::LayerVersion")
+_NO_VALUE = object()
+"""``AWS::NoValue``: the property that has it is left out."""
+Properties = Mapping[str, Any]
+MAPPING = "AWS::Lambda::EventSourceMapping"
+FUNCTION = "AWS::Lambda::Function"
+_VARIABLE = re.compile(r"\$\{(!?)([^}]+)\}")
+
+
+class Resolver:
+    """CloudFormation's values as they are on this machine, for every stack of an app: names and
+    ARNs are the same in every run.
+
+    What is asked for is resolved, nothing else, so a function that is not understood matters only
+    where it is used. Sources: "Intrinsic function reference" and "Return values" of each resource
+    type, CloudFormation template reference.
+    """
+
+    def __init__(
+        self, stacks: Sequence[Stack], region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT
+    ) -> None:
+        self.region = region
+        self.account = account
+        self._stacks = stacks
+        self._exports = {
+            self.resolve(stack, output["Export"]["Name"]): (stack, output["Value"])
+            for stack in stacks
+            for output in stack.template.get("Outputs", {}).values()
+            if "Export" in output
+        }
+
+    def of(
+        self,
+        *types: str,
+        wanted: Callable[[Stack, Properties], bool] = lambda *_: True,
+        names: Collection[str] | None = None,
+    ) -> Iterator[tuple[Stack, str, Properties]]:
+        """Resources of these types, in the templates' order, with their properties resolved.
+        ``wanted`` sees them unresolved, so that what is not wanted need not be understood."""
+        for stack in self._stacks:
+            for logical_id, resource in stack.resources.items():
+                if (
+                    resource["Type"] in types
+                    and self.exists(stack, logical_id)
+                    and wanted(stack, resource.get("Properties", {}))
+                    and (names is None or self.name(stack, logical_id) in names)
+                ):
+                    yield stack, logical_id, self.properties(stack, logical_id)
+
+    def properties(self, stack: Stack, logical_id: str) -> dict[str, Any]:
+        """The resource's properties, resolved, but for what an alarm does: that may be anywhere.
+        Raises ``TemplateError`` naming the resource."""
+        given = stack.resources[logical_id].get("Properties", {}).items()
+        try:
+            resolved = self.resolve(stack, {k: v for k, v in given if not k.endswith("Actions")})
+        except TemplateError as error:
+            raise TemplateError(f"{stack.name}/{logical_id}: {error}") from error
+        assert isinstance(resolved, dict)
+        return resolved
+
+    def exists(self, stack: Stack, logical_id: str) -> bool:
+        """False for a resource whose ``Condition`` does not hold."""
+        condition = stack.resources[logical_id].get("Condition")
+        return condition is None or self._condition(stack, condition)
+
+    def name(self, stack: Stack, logical_id: str) -> str:
+        """CloudFormation would add a random suffix to one that the author did not choose."""
+        kind, properties = self._resource(stack, logical_id)
+        chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
+        made = f"{stack.name}-{logical_id}"
+        return str(chosen or (made.lower() if kind == "AWS::S3::Bucket" else made))
+
+    def arn(self, stack: Stack, logical_id: str) -> str:
+        kind, properties = self._resource(stack, logical_id)
+        return _TYPES[kind][1].format(
+            at=f"{self.region}:{self.account}",
+            account=self.account,
+            name=self.name(stack, logical_id),
+            stream=self.resolve(stack, properties.get("StreamARN")),
+        )
+
+    def resolve(self, stack: Stack, value: Any) -> Any:
+        """``value`` with every intrinsic function replaced."""
+        resolved = self._resolve(stack, value)
+        return None if resolved is _NO_VALUE else resolved
+
+    def _resource(self, stack: Stack, logical_id: str) -> tuple[str, Mapping[str, Any]]:
+        resource = stack.resources.get(logical_id)
+        if resource is None:
+            raise TemplateError(f"{logical_id!r} is not a resource of the stack {stack.name}")
+        return resource["Type"], resource.get("Properties", {})
+
+    def _resolve(self, stack: Stack, value: Any) -> Any:
+        if isinstance(value, list):
+            items = [self._resolve(stack, item) for item in value]
+            return [item for item in items if item is not _NO_VALUE]
+        if not isinstance(value, Mapping):
+            return value
+        if len(value) == 1:
+            name, argument = next(iter(value.items()))
+            if name == "Ref" or name.startswith("Fn::"):
+                return self._call(stack, name, argument)
+        resolved = {key: self._resolve(stack, item) for key, item in value.items()}
+        return {key: item for key, item in resolved.items() if item is not _NO_VALUE}
+
+    def _call(self, stack: Stack, name: str, argument: Any) -> Any:
+        match name:
+            case "Ref":
+                return self._ref(stack, argument)
+            case "Fn::GetAtt":
+                parts = argument.split(".", 1) if isinstance(argument, str) else argument
+                return self._get_att(stack, *parts)
+            case "Fn::ImportValue":
+                return self._import_value(self._resolve(stack, argument))
+            case "Fn::Join":
+                separator, values = argument
+                return str(separator).join(str(item) for item in self._resolve(stack, values))
+            case "Fn::Sub":
+                return self._sub(stack, argument)
+            case "Fn::Select":
+                index, values = self._resolve(stack, argument)
+                if not 0 <= int(index) < len(values):
+                    raise TemplateError(f"Fn::Select of {index} in a list of {len(values)}")
+                return values[int(index)]
+            case "Fn::Split":
+                separator, text = self._resolve(stack, argument)
+                return str(text).split(separator)
+            case "Fn::If":
+                condition, then, otherwise = argument
+                return self._resolve(
+                    stack, then if self._condition(stack, condition) else otherwise
+                )
+        raise TemplateError(f"the intrinsic function {name} is not supported locally")
+
+    def _ref(self, stack: Stack, name: str) -> Any:
+        pseudo = {
+            "AWS::Region": self.region,
+            "AWS::AccountId": self.account,
+            "AWS::Partition": "aws",
+            "AWS::URLSuffix": "localhost",
+            "AWS::StackName": stack.name,
+            "AWS::StackId": f"arn:aws:cloudformation:{self.region}:{self.account}:stack/"
+            f"{stack.name}/local",
+            "AWS::NoValue": _NO_VALUE,
+        }
+        if name in pseudo:
+            return pseudo[name]
+        parameter = stack.template.get("Parameters", {}).get(name)
+        if parameter is not None:
+            if "Default" not in parameter:
+                raise TemplateError(f"the parameter {name!r} has no default")
+            return parameter["Default"]
+        kind, properties = self._resource(stack, name)
+        if kind in ("AWS::Lambda::Alias", "AWS::Lambda::Version"):
+            function = function_name_of(self.resolve(stack, properties["FunctionName"]))
+            qualifier = self.resolve(stack, properties.get("Name", "1"))
+            return f"{function_arn(function, self.region, self.account)}:{qualifier}"
+        if kind == "AWS::SQS::Queue":
+            return self._queue_url(stack, name)
+        if kind == MAPPING:
+            return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{stack.name}/{name}"))
+        return self.arn(stack, name) if kind in _REF_IS_ARN else self.name(stack, name)
+
+    def _queue_url(self, stack: Stack, logical_id: str) -> str:
+        """No host of the internet: a client without an endpoint of its own goes nowhere."""
+        name = self.name(stack, logical_id)
+        return f"http://sqs.{self.region}.localhost/{self.account}/{name}"
+
+    def _get_att(self, stack: Stack, logical_id: str, name: str) -> str:
+        kind, properties = self._resource(stack, logical_id)
+        if name in ("Arn", "ConsumerARN", "TopicArn") and kind in _TYPES:
+            return self.arn(stack, logical_id)
+        if name == _TYPES.get(kind, ("",))[0]:
+            return self.name(stack, logical_id)
+        if (kind, name) == ("AWS::Lambda::Version", "Version"):
+            return "1"
+        if (kind, name) == ("AWS::SQS::Queue", "QueueUrl"):
+            return self._queue_url(stack, logical_id)
+        if (kind, name) == ("AWS::Kinesis::StreamConsumer", "StreamARN"):
+            return str(self.resolve(stack, properties["StreamARN"]))
+        raise TemplateError(
+            f"{stack.name}/{logical_id} ({kind}): Fn::GetAtt of {name!r} has no value on this "
+            "machine"
+        )
+
+    def _import_value(self, name: str) -> Any:
+        if name not in self._exports:
+            raise TemplateError(
+                f"Fn::ImportValue of {name!r}: no stack of the app exports it; "
+                f"the exports are {sorted(self._exports)}"
+            )
+        return self._resolve(*self._exports[name])
+
+    def _sub(self, stack: Stack, argument: Any) -> str:
+        text, extra = argument if isinstance(argument, list) else (argument, {})
+        variables = self._resolve(stack, extra)
+
+        def replaced(match: re.Match[str]) -> str:
+            literal, name = match.groups()
+            if literal:
+                return f"${{{name}}}"
+            if name in variables:
+                return str(variables[name])
+            return str(self._call(stack, "Fn::GetAtt" if "." in name else "Ref", name))
+
+        return _VARIABLE.sub(replaced, text)
+
+    def _condition(self, stack: Stack, name: str) -> bool:
+        conditions = stack.template.get("Conditions", {})
+        if name not in conditions:
+            raise TemplateError(f"the condition {name!r} is not defined")
+        return self._holds(stack, conditions[name])
+
+    def _holds(self, stack: Stack, test: Mapping[str, Any]) -> bool:
+        name, argument = next(iter(test.items()))
+        match name:
+            case "Condition":
+                return self._condition(stack, argument)
+            case "Fn::Equals":
+                left, right = self._resolve(stack, argument)
+                return bool(left == right)
+            case "Fn::Not":
+                return not self._holds(stack, argument[0])
+            case "Fn::And":
+                return all(self._holds(stack, item) for item in argument)
+            case "Fn::Or":
+                return any(self._holds(stack, item) for item in argument)
+        raise TemplateError(f"the condition function {name} is not supported locally")
+
+
+def function_name_of(arn_or_name: str) -> str:
+    """The name of a function without its alias or version. All of them run the same code here."""
+    return arn_or_name.rpartition(":function:")[2].partition(":")[0]

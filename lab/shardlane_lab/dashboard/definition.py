@@ -1,0 +1,194 @@
+"""Reads a dashboard, with the alarms of its app, from a synthesized template."""
+
+from __future__ import annotations
+
+import json
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from shardlane_lab.aws.assembly import read_stacks
+from shardlane_lab.aws.intrinsics import Resolver
+from shardlane_lab.dashboard.metrics import Metric, Recorded
+from shardlane_lab.errors import LabError
+
+_COMPARISONS: Mapping[str, tuple[str, Callable[[float, float], bool]]] = {
+    "GreaterThanOrEqualToThreshold": ("≥", operator.ge),
+    "GreaterThanThreshold": (">", operator.gt),
+    "LessThanThreshold": ("<", operator.lt),
+    "LessThanOrEqualToThreshold": ("≤", operator.le),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Line:
+    label: str
+    metric: Metric | None = None
+    expression: str = ""
+    """Over the metrics of the widget, by their ids."""
+    id: str = ""
+    axis: str = "left"
+    visible: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Widget:
+    """On a grid of 24 columns."""
+
+    kind: str
+    """``metric``, ``text``, ``alarm``, or a type that the preview does not support."""
+    title: str
+    x: int
+    y: int
+    width: int
+    height: int
+    lines: tuple[Line, ...] = ()
+    markdown: str = ""
+    alarm_names: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alarm:
+    """On one metric: of the last ``of_last`` periods, ``breaching`` are over the threshold."""
+
+    name: str
+    metric: Metric
+    comparison: str
+    """CloudFormation's ``ComparisonOperator``."""
+    threshold: float
+    breaching: int
+    of_last: int
+    missing: str = "missing"
+    """CloudFormation's ``TreatMissingData``."""
+
+    def __str__(self) -> str:
+        over = f"{self.metric.stat} {_COMPARISONS[self.comparison][0]} {self.threshold:,g}"
+        return f"{self.name}: {over} in {self.breaching} of {self.of_last} periods"
+
+    def history(self, metrics: Recorded) -> list[str]:
+        """The state after each period. Source: "Evaluating an alarm", CloudWatch User Guide; the
+        service also looks at a few earlier periods when data is missing."""
+        found, state = metrics.points(self.metric), "INSUFFICIENT_DATA"
+        breaches: list[bool | None] = []
+        states = []
+        for minute in range(0, metrics.minutes, max(1, self.metric.period_s // 60)):
+            breaches.append(self._breaches(found.get(minute)))
+            known = [each for each in breaches[-self.of_last :] if each is not None]
+            if known:
+                state = "ALARM" if known.count(True) >= self.breaching else "OK"
+            elif self.missing != "ignore":
+                state = "INSUFFICIENT_DATA"
+            states.append(state)
+        return states
+
+    def _breaches(self, value: float | None) -> bool | None:
+        if value is not None:
+            return _COMPARISONS[self.comparison][1](value, self.threshold)
+        return {"breaching": True, "notBreaching": False}.get(self.missing)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dashboard:
+    name: str
+    widgets: tuple[Widget, ...]
+    """In reading order."""
+    alarms: tuple[Alarm, ...]
+    """Of the whole app, on one metric each."""
+
+    @property
+    def metrics(self) -> list[Metric]:
+        lines = (line for widget in self.widgets for line in widget.lines)
+        return [line.metric for line in lines if line.metric] + [
+            each.metric for each in self.alarms
+        ]
+
+
+def read_dashboard(assembly: Path, name: str | None = None) -> Dashboard:
+    """Names are those of this machine, as the local stack has them. Raises ``LabError`` for an app
+    without (such) a dashboard, naming those there are."""
+    resolver = Resolver(read_stacks(assembly))
+    bodies = {
+        properties.get("DashboardName", logical_id): properties["DashboardBody"]
+        for _, logical_id, properties in resolver.of("AWS::CloudWatch::Dashboard")
+    }
+    alarms = [
+        parse_alarm(resolver.name(stack, logical_id), properties)
+        for stack, logical_id, properties in resolver.of(
+            "AWS::CloudWatch::Alarm", wanted=lambda _, given: "MetricName" in given
+        )
+    ]
+    if not bodies:
+        raise LabError("the app has no dashboard. Add one with shardlane_cdk.ConsumerDashboard.")
+    if name not in bodies and f"{name}-{resolver.region}" in bodies:
+        name = f"{name}-{resolver.region}"
+    if name is None and len(bodies) == 1:
+        name = next(iter(bodies))
+    if name is None or name not in bodies:
+        raise LabError(f"--name must be one of {', '.join(bodies)}, got {name or 'no name'}")
+    return Dashboard(name=name, widgets=parse_widgets(bodies[name]), alarms=tuple(alarms))
+
+
+def parse_widgets(body: str) -> tuple[Widget, ...]:
+    widgets = [_widget(each, each["properties"]) for each in json.loads(body)["widgets"]]
+    return tuple(sorted(widgets, key=lambda each: (each.y, each.x)))
+
+
+def _widget(given: Mapping[str, Any], properties: Mapping[str, Any]) -> Widget:
+    return Widget(
+        kind=given["type"],
+        title=properties.get("title", ""),
+        x=given.get("x", 0),
+        y=given.get("y", 0),
+        width=given.get("width", 6),
+        height=given.get("height", 6),
+        lines=tuple(_line(each, properties) for each in properties.get("metrics", ())),
+        markdown=properties.get("markdown", ""),
+        alarm_names=tuple(arn.partition(":alarm:")[2] for arn in properties.get("alarms", ())),
+    )
+
+
+def _line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
+    """Namespace, name and pairs of dimensions, then options; or an expression in the options."""
+    names = [each for each in entry if isinstance(each, str)]
+    options = {**widget, **(entry[-1] if isinstance(entry[-1], Mapping) else {})}
+    metric = None
+    if names:
+        metric = Metric(
+            namespace=names[0],
+            name=names[1],
+            dimensions=tuple(sorted(zip(names[2::2], names[3::2], strict=True))),
+            stat=options.get("stat", "Average"),
+            period_s=options.get("period", 300),
+        )
+    expression = options.get("expression", "")
+    return Line(
+        label=options.get("label") or expression or names[1],
+        metric=metric,
+        expression=expression,
+        id=options.get("id", ""),
+        axis="right" if options.get("yAxis") == "right" else "left",
+        visible=options.get("visible", True),
+    )
+
+
+def parse_alarm(name: str, properties: Mapping[str, Any]) -> Alarm:
+    """Of an ``AWS::CloudWatch::Alarm`` on one metric."""
+    pairs = ((each["Name"], str(each["Value"])) for each in properties.get("Dimensions", ()))
+    of_last = int(properties["EvaluationPeriods"])
+    return Alarm(
+        name=name,
+        metric=Metric(
+            namespace=properties["Namespace"],
+            name=properties["MetricName"],
+            dimensions=tuple(sorted(pairs)),
+            stat=properties.get("Statistic") or properties["ExtendedStatistic"],
+            period_s=int(properties["Period"]),
+        ),
+        comparison=properties["ComparisonOperator"],
+        threshold=float(properties["Threshold"]),
+        breaching=int(properties.get("DatapointsToAlarm", of_last)),
+        of_last=of_last,
+        missing=properties.get("TreatMissingData", "missing"),
+    )

@@ -1,0 +1,161 @@
+"""The metric data of a saved run or of the local stack."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from shardlane_lab.aws.cloudwatch import embedded_data
+from shardlane_lab.aws.template import read_assembly
+from shardlane_lab.errors import LabError
+from shardlane_lab.experiment.record import Run, read_run
+from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, per_minute, percentile
+
+Points = Mapping[int, float]
+"""Value by the minute in which its period starts; a period without data has none."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Metric:
+    namespace: str
+    name: str
+    dimensions: Dimensions
+    stat: str = "Average"
+    period_s: int = 60
+
+    def __str__(self) -> str:
+        where = ", ".join(f"{name}={value}" for name, value in self.dimensions)
+        return f"{self.stat} of {self.namespace} {self.name} ({where})"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recorded:
+    """The metrics of a run, or of the local stack."""
+
+    rows: Sequence[MinuteStatistic]
+    start_ms: float
+    minutes: int
+
+    def points(self, metric: Metric) -> Points:
+        """The statistic of each period. Dimensions have to be the same set, as in CloudWatch.
+        Raises ``LabError`` for an unknown statistic."""
+        name = (metric.namespace, metric.name, metric.dimensions)
+        minutes = max(1, metric.period_s // 60)
+        groups: defaultdict[int, list[MinuteStatistic]] = defaultdict(list)
+        for row in self.rows:
+            if (row.namespace, row.name, row.dimensions) == name:
+                groups[row.minute // minutes * minutes].append(row)
+        return {minute: _value(groups[minute], metric.stat) for minute in sorted(groups)}
+
+
+def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
+    match stat:
+        case "Sum":
+            return sum(row.sum for row in rows)
+        case "SampleCount":
+            return float(sum(row.count for row in rows))
+        case "Average":
+            return sum(row.sum for row in rows) / sum(row.count for row in rows)
+        case "Minimum":
+            return min(row.minimum for row in rows)
+        case "Maximum":
+            return max(row.maximum for row in rows)
+    if not stat.startswith("p") or not stat[1:].replace(".", "", 1).isdigit():
+        raise LabError(f"the statistic {stat} is not supported in the preview")
+    # A minute of equal values kept none of them.
+    kept = (row.values or [row.minimum] * row.count for row in rows)
+    return percentile(sorted(chain.from_iterable(kept)), float(stat[1:]))
+
+
+def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recorded:
+    """Of a run on disk. A mapping has another UUID in every account, and in virtual time."""
+    run = read_run(folder)
+    uuids = {each.function: each.uuid for each in read_assembly(assembly).mappings}
+    same = {
+        (("EventSourceMappingUUID", each.mapping_uuid),): uuids[each.function]
+        for each in run.record.consumers
+        if each.mapping_uuid and each.function in uuids
+    }
+    rows = [
+        replace(row, dimensions=(("EventSourceMappingUUID", same[row.dimensions]),))
+        if row.dimensions in same
+        else row
+        for row in run.statistics
+    ]
+    names = {row.name for row in rows}
+    lacking = [
+        each for each in wanted if each.name == "ArrivalToReceive" and each.name not in names
+    ]
+    rows += per_minute(_sampled(run, lacking), run.record.started_ms)
+    last = max((row.minute for row in rows), default=0)
+    minutes = max(last + 1, round(run.record.seconds / 60))
+    return Recorded(rows=rows, start_ms=run.record.started_ms, minutes=minutes)
+
+
+def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
+    """What a real function writes of each record; runs in virtual time have the samples alone."""
+    where = {dict(each.dimensions)["label"]: each for each in lacking}
+    for sample in run.samples:
+        if sample.label in where:
+            metric, taken_ms = where[sample.label], sample.arrival_to_receive_ms
+            named = (metric.namespace, metric.name, metric.dimensions)
+            yield Datum(*named, taken_ms, sample.recv_ms, "Milliseconds")
+
+
+MAX_MINUTES = 180
+
+
+def local_metrics(
+    wanted: Iterable[Metric],
+    client: Callable[[str], Any],
+    *,
+    now_ms: float,
+    minutes: int = MAX_MINUTES,
+) -> Recorded:
+    """Of the local stack, from a minute before the first data on, ``minutes`` at most. ``client``
+    makes that of a service. The local CloudWatch knows no percentiles, so what functions write into
+    their logs is read there, as CloudWatch does."""
+    start_ms = (now_ms // 60_000 - minutes) * 60_000
+    rows = per_minute(_embedded(client("logs"), start_ms), start_ms)
+    known = {(row.namespace, row.name, row.dimensions) for row in rows}
+    names = {(each.namespace, each.name, each.dimensions) for each in wanted} - known
+    for name in sorted(names):
+        rows += _counted(client("cloudwatch"), name, start_ms, now_ms)
+    first = max(0, min((row.minute for row in rows), default=0) - 1)
+    return Recorded(
+        rows=[replace(row, minute=row.minute - first) for row in rows],
+        start_ms=start_ms + first * 60_000,
+        minutes=minutes + 1 - first,
+    )
+
+
+def _embedded(logs: Any, start_ms: float) -> Iterable[Datum]:
+    for page in logs.get_paginator("describe_log_groups").paginate():
+        for group in page["logGroups"]:
+            asked = {"logGroupName": group["logGroupName"], "startTime": int(start_ms)}
+            for answer in logs.get_paginator("filter_log_events").paginate(**asked):
+                for event in answer["events"]:
+                    yield from embedded_data(event["message"])
+
+
+def _counted(
+    cloudwatch: Any, name: tuple[str, str, Dimensions], start_ms: float, now_ms: float
+) -> Iterable[MinuteStatistic]:
+    answer = cloudwatch.get_metric_statistics(
+        Namespace=name[0],
+        MetricName=name[1],
+        Dimensions=[{"Name": key, "Value": value} for key, value in name[2]],
+        StartTime=datetime.fromtimestamp(start_ms / 1000, UTC),
+        EndTime=datetime.fromtimestamp(now_ms / 1000 + 60, UTC),
+        Period=60,
+        Statistics=["Sum", "SampleCount", "Minimum", "Maximum"],
+    )
+    for each in answer["Datapoints"]:
+        minute = int((each["Timestamp"].timestamp() * 1000 - start_ms) // 60_000)
+        counts = (each["Sum"], int(each["SampleCount"]), each["Minimum"], each["Maximum"])
+        yield MinuteStatistic(*name, minute, *counts)

@@ -1,0 +1,168 @@
+"""Renders a dashboard as one HTML page."""
+
+from __future__ import annotations
+
+import ast
+import operator
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from shardlane_lab.dashboard.definition import Alarm, Dashboard, Line, Widget
+from shardlane_lab.dashboard.metrics import Points, Recorded
+from shardlane_lab.errors import LabError
+
+_OPERATORS: Mapping[type[ast.AST], Callable[[float, float], float]] = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: operator.mul,
+    ast.Div: operator.truediv,
+}
+
+
+def drawn_lines(widget: Widget, metrics: Recorded) -> list[tuple[Line, Points]]:
+    """The visible ones. Raises ``LabError`` for what is not understood."""
+    found = [(line, metrics.points(line.metric) if line.metric else {}) for line in widget.lines]
+    by_id = {line.id: values for line, values in found if line.id}
+    return [
+        (line, _calculated(line.expression, by_id) if line.expression else values)
+        for line, values in found
+        if line.visible
+    ]
+
+
+def _calculated(expression: str, by_id: Mapping[str, Points]) -> Points:
+    """In the periods in which all metrics of the expression have data."""
+    unsupported = LabError(f"the expression {expression} is not supported in the preview")
+    try:
+        tree = ast.parse(expression, mode="eval").body
+    except SyntaxError:
+        raise unsupported from None
+    names = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
+    if not names <= by_id.keys():
+        raise unsupported
+
+    def value(node: ast.AST, minute: int) -> float:
+        match node:
+            case ast.Constant(value=int() | float() as number):
+                return float(number)
+            case ast.Name(id=name):
+                return by_id[name][minute]
+            case ast.BinOp(left=left, op=op, right=right) if type(op) in _OPERATORS:
+                return _OPERATORS[type(op)](value(left, minute), value(right, minute))
+        raise unsupported
+
+    shared = set.intersection(*(set(by_id[name]) for name in names)) if names else set()
+    points = {}
+    for minute in sorted(shared):
+        with suppress(ZeroDivisionError):  # CloudWatch drops such a data point
+            points[minute] = value(tree, minute)
+    return points
+
+
+def write_dashboard(
+    dashboard: Dashboard,
+    metrics: Recorded,
+    out: Path,
+    *,
+    source: str,
+    refresh_s: float | None = None,
+) -> None:
+    """``source`` names the origin of the metrics. With ``refresh_s`` the page reloads itself."""
+    # Here, because it loads matplotlib: no other command should pay seconds for that.
+    from shardlane_lab.report.page import template
+
+    started = datetime.fromtimestamp(metrics.start_ms / 1000, UTC)
+    widgets = [_drawn(each, dashboard, metrics, n) for n, each in enumerate(dashboard.widgets)]
+    page = template("dashboard.html")(
+        name=dashboard.name,
+        source=source,
+        when=f"{metrics.minutes} minutes from {started:%Y-%m-%d %H:%M} UTC",
+        widgets=widgets,
+        refresh_s=refresh_s,
+    )
+    out.parent.mkdir(parents=True, exist_ok=True)
+    partial = out.with_name(f"{out.name}.partial")  # a reloading browser never sees half a page
+    partial.write_text(page, encoding="utf-8")
+    partial.replace(out)
+
+
+def _drawn(
+    widget: Widget, dashboard: Dashboard, metrics: Recorded, number: int
+) -> Mapping[str, Any]:
+    """A widget as the template wants it."""
+    from markdown_it import MarkdownIt
+
+    from shardlane_lab.report.plots import series_stroke
+
+    html = MarkdownIt("js-default").render(widget.markdown)
+    shown = {"widget": widget, "html": html, "problem": ""}
+    if widget.kind == "alarm":
+        states = {each.name: each.history(metrics)[-1] for each in dashboard.alarms}
+        return shown | {"states": [(name, states.get(name)) for name in widget.alarm_names]}
+    try:
+        lines = drawn_lines(widget, metrics)
+    except LabError as error:
+        return shown | {"problem": str(error)}
+    watched = {line.metric for line, _ in lines}
+    alarms = [each for each in dashboard.alarms if each.metric in watched]
+    return shown | {
+        "lines": [
+            (line, series_stroke(place), _number([*values.values()][-1]) if values else "no data")
+            for place, (line, values) in enumerate(lines)
+        ],
+        "alarms": [(each, each.history(metrics)[-1]) for each in alarms],
+        "plot": _graph(widget, lines, alarms, metrics, f"widget-{number}")
+        if any(values for _, values in lines)
+        else "",
+    }
+
+
+def _number(value: float, _: object = None) -> str:
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
+
+
+def _graph(
+    widget: Widget,
+    lines: Sequence[tuple[Line, Points]],
+    alarms: Sequence[Alarm],
+    metrics: Recorded,
+    name: str,
+) -> str:
+    from matplotlib.ticker import FuncFormatter, MaxNLocator
+
+    from shardlane_lab.report.plots import ALARM, blank, series_stroke, styled, svg
+
+    def clock(minute: float, _: object) -> str:
+        return f"{datetime.fromtimestamp(metrics.start_ms / 1000 + minute * 60, UTC):%H:%M}"
+
+    with styled():
+        two = any(line.axis == "right" for line, _ in lines)
+        figure, left = blank((410, 170), left=54, right=54 if two else 14, bottom=22)
+        axes = {"left": left, "right": left.twinx() if two else left}
+        for place, (line, values) in enumerate(lines):
+            stroke = series_stroke(place)
+            (drawn,) = axes[line.axis].plot(
+                [*values],
+                [*values.values()],
+                color=stroke.colour.stand_in,
+                lw=1.7,
+                marker=".",
+                ms=6,
+            )
+            if stroke.dash:
+                drawn.set_dashes(stroke.dash)
+        for each in axes.values():
+            top = each.dataLim.ymax  # infinite without data
+            each.set_ylim(0, top * 1.1 if 0 < top < float("inf") else 1.0)
+            each.yaxis.set_major_locator(MaxNLocator(nbins=4))
+            each.yaxis.set_major_formatter(FuncFormatter(_number))
+        for alarm in alarms:  # one far above the data would flatten it: the list names it too
+            if alarm.threshold <= left.get_ylim()[1]:
+                left.axhline(alarm.threshold, color=ALARM.stand_in, lw=1.1, dashes=(5, 3))
+        left.set_xlim(-0.5, max(1, metrics.minutes) - 0.5)
+        left.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True))
+        left.xaxis.set_major_formatter(FuncFormatter(clock))
+        return svg(figure, name, f"{widget.title}, per minute")

@@ -1,0 +1,1 @@
+"""Deprecated import paths. Use ``shardlane_lab.aws``."""
