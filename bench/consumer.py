@@ -23,6 +23,7 @@ from bench.peers.candidates import (
     ASYNC_KINESIS,
     FAN_OUT,
     KCL_RS,
+    KCL_RS_FAN_OUT,
     PEERS,
     POLLING,
     Missing,
@@ -69,7 +70,7 @@ def candidates(with_peers: bool) -> Iterator[Candidate]:
             ("shardlane, batches", ("--handler", "batch")),
         ):
             yield Candidate(title, mode, partial(_ours, mode=mode, options=options))
-    for peer in (KCL_RS, ASYNC_KINESIS, *PEERS):
+    for peer in (KCL_RS, KCL_RS_FAN_OUT, ASYNC_KINESIS, *PEERS):
         if peer.name == "ours on kcl-rs":  # its handler fails on purpose
             continue
         if with_peers or peer.name in ("kcl-rs", "async-kinesis", "lifion"):

@@ -181,6 +181,7 @@ def _told(where: Where, mode: str) -> list[str]:
 
 
 KCL_RS = Peer("kcl-rs", POLLING, (), find_kcl_rs, kcl_rs)
+KCL_RS_FAN_OUT = Peer("kcl-rs", FAN_OUT, (), find_kcl_rs, kcl_rs)
 KCL_POLLING = Peer("kcl", POLLING, ("java", "mvn"), build_kcl, kcl)
 ASYNC_KINESIS = Peer("async-kinesis", POLLING, (), find_async_kinesis, async_kinesis)
 PEERS = (

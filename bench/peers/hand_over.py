@@ -32,6 +32,7 @@ OURS_TO_CHANGE = {
     "leaseCounter",
     "leaseOwner",
     "ownerSwitchesSinceCheckpoint",
+    "slCaughtUpMs",
     "slStartMs",
     "slStreamCreated",
     "slStreamName",

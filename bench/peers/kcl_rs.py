@@ -38,13 +38,17 @@ class Printer(RecordProcessorBase):  # type: ignore[misc]
         shutdown_requested_input.checkpointer.checkpoint()  # type: ignore[attr-defined]
 
 
+POLLING = {
+    "retrieval_mode": "POLLING",
+    "max_records": 10_000,
+    "idle_time_between_reads_millis": 200,
+}
+
 Scheduler(
     stream_name=given.stream,
     application_name=given.application,
     record_processor_factory=Printer,
     region="us-east-1",
     initial_position="TRIM_HORIZON",
-    retrieval_mode="POLLING",
-    max_records=10_000,
-    idle_time_between_reads_millis=200,
+    **(POLLING if given.mode == "polling" else {"retrieval_mode": "FANOUT"}),
 ).run()

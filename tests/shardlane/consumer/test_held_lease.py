@@ -103,7 +103,21 @@ def test_a_hand_over_that_began_meanwhile_is_no_loss() -> None:
     assert mine.renewed_s == 100.0
 
 
-@pytest.mark.parametrize("wrong", [{"ttl_s": 2.9}, {"margin_s": 0.9}])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"ttl_s": 2.9},
+        {"margin_s": 0.9},
+        {"margin_s": 5, "ttl_s": 3},
+        {"margin_s": 2, "ttl_s": 3},
+        {"ttl_s": float("nan")},
+        {"ttl_s": "10"},
+        {"scan_s": 0},
+        {"checkpoint_s": -1},
+        {"listing_s": -1},
+        {"drain_s": None},
+    ],
+)
 def test_terms_that_cannot_work_are_refused_by_name(wrong: dict[str, float]) -> None:
     with pytest.raises(SettingsError, match=next(iter(wrong))):
         LeaseTimings(**wrong)

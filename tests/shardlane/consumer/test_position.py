@@ -28,7 +28,7 @@ def test_checkpoints_compare_as_integers_and_then_by_place_in_the_aggregate() ->
 
 @pytest.mark.parametrize("value", ["", "12a", "-1", "latest", "١٢"])
 def test_a_checkpoint_that_is_neither_number_nor_word_is_refused(value: str) -> None:
-    with pytest.raises(ValueError, match="decimal digits"):
+    with pytest.raises(ValueError, match="must be a sequence number"):
         Checkpoint(value)
 
 
@@ -80,7 +80,7 @@ def test_what_a_command_line_may_say(text: str, position: Position) -> None:
     ],
 )
 def test_anything_else_is_refused_with_what_is_allowed(text: str) -> None:
-    with pytest.raises(SettingsError, match=r"allowed|needs an offset"):
+    with pytest.raises(SettingsError, match=r"must be .*, got"):
         Position.parse(text)
 
 
@@ -88,3 +88,19 @@ def test_anything_else_is_refused_with_what_is_allowed(text: str) -> None:
 def test_a_sequence_number_must_be_digits(number: str) -> None:
     with pytest.raises(SettingsError, match="decimal digits"):
         Position.sequence("shard", number)
+
+
+@pytest.mark.parametrize(
+    ("position", "fields"),
+    [
+        (Position.horizon(), ("horizon", None, None, None)),
+        (Position.latest(), ("latest", None, None, None)),
+        (Position.timestamp(5), ("timestamp", 5, None, None)),
+        (Position.sequence("s", "12"), ("sequence", None, "s", "12")),
+    ],
+)
+def test_the_constructors_of_both_releases_work(position, fields):
+    names = ("kind", "at_ms", "shard_id", "sequence_number")
+    assert tuple(getattr(position, name) for name in names) == fields
+    assert Position(*fields) == Position(**dict(zip(names, fields, strict=True))) == position
+    assert Position(position.checkpoint, position.at_ms, position.shard_id) == position

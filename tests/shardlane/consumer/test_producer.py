@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from random import Random
@@ -8,6 +9,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from shardlane import Backoff
 from shardlane.consumer import Outgoing, Producer
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable
 from shardlane.consumer.producer import BEHIND_UNSENT, NO_ANSWER
@@ -160,12 +162,12 @@ def test_nothing_to_send() -> None:
 @pytest.mark.parametrize(
     ("record", "problem"),
     [
-        (Outgoing(b"x" * 100, "k"), "record 1: data and key have 101 bytes; allowed are 50"),
-        (Outgoing(b"", ""), "record 1: its partition key has 0 characters; allowed are 1 to 256"),
-        (Outgoing(b"", "k" * 257), "has 257 characters"),
-        (Outgoing(b"", "\ud800"), "is not Unicode text"),
-        (Outgoing(b"", "k", "-1"), "allowed are the decimal digits of 0 to"),
-        (Outgoing(b"", "k", str(2**128)), "allowed are the decimal digits of 0 to"),
+        (Outgoing(b"x" * 100, "k"), "record 1: data and key must total at most 50 bytes.*got 101"),
+        (Outgoing(b"", ""), "record 1: the partition key must have 1 to 256 characters, got 0"),
+        (Outgoing(b"", "k" * 257), "got 257"),
+        (Outgoing(b"", "\ud800"), "is not valid Unicode"),
+        (Outgoing(b"", "k", "-1"), "must be a decimal string from 0 to"),
+        (Outgoing(b"", "k", str(2**128)), "must be a decimal string from 0 to"),
     ],
 )
 def test_a_record_that_no_stream_takes_is_refused_before_anything_is_sent(
@@ -185,8 +187,10 @@ def test_256_characters_may_be_more_bytes() -> None:
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({"attempts": 0}, "attempts=0: allowed are 1 to"),
-        ({"max_record_bytes": 11 * 2**20}, "allowed are 1 to 10485760"),
+        ({"attempts": 0}, "attempts must be an integer from 1 to"),
+        ({"requests": 65}, "requests must be an integer from 1 to 64"),
+        ({"backoff": 5}, "backoff must be"),
+        ({"max_record_bytes": 11 * 2**20}, "from 1 to 10,485,760"),
     ],
 )
 def test_settings_that_make_no_sense(options: dict[str, int], problem: str) -> None:
@@ -195,7 +199,7 @@ def test_settings_that_make_no_sense(options: dict[str, int], problem: str) -> N
 
 
 def test_a_stream_needs_a_name() -> None:
-    with pytest.raises(SettingsError, match="needs the name or the ARN"):
+    with pytest.raises(SettingsError, match="must be a stream name or ARN"):
         Producer("")
 
 
@@ -248,3 +252,46 @@ def test_a_shard_that_throttles_gets_everything_in_the_end() -> None:
         return took_s
 
     assert 2 <= on_stage(scene, shards=1) < 10
+
+
+@pytest.mark.parametrize("requests", [1, 4])
+def test_concurrent_requests_keep_the_order_of_each_key(requests):
+    random = Random(7)
+
+    class Uneven(Stream):
+        running = peak = 0
+
+        async def call(self, operation, request):
+            self.running += 1
+            self.peak = max(self.peak, self.running)
+            await asyncio.sleep(random.random())
+            self.running -= 1
+            return await super().call(operation, request)
+
+    stream = Uneven(lambda entry: THROTTLED if random.random() < 0.2 else None)
+    records = of_keys(*(str(number % 3_000) for number in range(9_000)))
+    assert sent(stream, records, requests=requests).is_complete
+    assert stream.peak == requests
+    expected = [(each.key, each.data) for each in sorted(records, key=lambda each: each.key)]
+    assert sorted(stream.stored, key=lambda each: each[0]) == expected
+
+
+def test_unordered_records_share_a_request_and_do_not_block_each_other():
+    stream = Stream(lambda entry: THROTTLED if entry["Data"] == b"0" else None)
+    report = sent(stream, of_keys("k", "k", "k"), ordered=False, attempts=1)
+    assert [len(each) for each in stream.requests] == [3]
+    assert sorted(report.acknowledged) == [1, 2]
+
+
+def test_the_backoff_sets_the_delay_between_attempts():
+    times = []
+    stream = Stream(lambda entry: times.append(asyncio.get_running_loop().time()) or THROTTLED)
+    sent(stream, of_keys("k"), attempts=2, backoff=Backoff(first_ms=60_000, most_ms=60_000))
+    assert times[1] - times[0] == pytest.approx(60 * Random(1).random(), abs=0.1)
+
+
+def test_the_old_import_path_warns(monkeypatch):
+    monkeypatch.delitem(sys.modules, "shardlane.producer", raising=False)
+    with pytest.warns(DeprecationWarning, match="shardlane.consumer"):
+        from shardlane.producer import Producer as Old
+    assert Old is Producer

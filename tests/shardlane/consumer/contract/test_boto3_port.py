@@ -213,7 +213,7 @@ def test_without_a_region_or_with_a_profile_that_is_not_there(
     monkeypatch.setenv("AWS_CONFIG_FILE", "/dev/null")
 
     async def scene(port: Boto3Kinesis) -> None:
-        told = r"cannot make a Kinesis client: .*(region|nobody)"
+        told = r"cannot create a Kinesis client: .*(region|nobody)"
         with pytest.raises(ConsumerError, match=told) as raised:
             await port.call("ListShards", {"StreamName": "s"})
         assert isinstance(raised.value.__cause__, BotoCoreError)  # and not itself, without an end
@@ -234,7 +234,12 @@ def test_the_service_tells_its_time_with_its_answers(caplog: pytest.LogCaptureFi
 # --- subscriptions ------------------------------------------------------------------------------
 
 
-def test_events_come_as_boto3_has_them_with_plain_times() -> None:
+@pytest.mark.parametrize("decoder", ["msgspec", "json", "botocore"])
+def test_events_come_as_boto3_has_them_with_plain_times(decoder, monkeypatch) -> None:
+    if decoder == "json":
+        monkeypatch.setitem(sys.modules, "msgspec", None)
+    monkeypatch.setitem(OPTIONS, "direct", decoder != "botocore")
+
     async def scene(service: Service) -> Any:
         service.now("PutRecord", StreamName="s", Data=b"1", PartitionKey="k")
         source = await service.subscribe()

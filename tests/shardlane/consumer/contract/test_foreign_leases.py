@@ -281,5 +281,25 @@ def test_a_table_that_is_deleted_while_it_is_used_is_an_error_and_no_outage(aws:
         finally:
             await store.close()
 
-    with pytest.raises(LeaseTableError, match="is gone"):
+    with pytest.raises(LeaseTableError, match="no longer exists"):
         asyncio.run(look())
+
+
+def test_a_missing_table_is_an_error_if_it_may_not_be_created(library):
+    store = DynamoDBLeaseStore("misspelled", create=False, **OPTIONS)
+    with pytest.raises(LeaseTableError, match="misspelled does not exist"):
+        asyncio.run(store.open(STREAM))
+    asyncio.run(store.close())
+    assert "misspelled" not in library.client.list_tables()["TableNames"]
+
+
+def test_the_caught_up_time_is_stored(library):
+    async def main():
+        store, leases = await opened()
+        await leases.write(SHARD, 812, "kcl-worker-7", Change(caught_up_ms=5))
+        rows = await leases.scan()
+        await store.close()
+        return rows
+
+    library.fill(KCL_3)
+    assert [row.caught_up_ms for row in asyncio.run(main())] == [5]

@@ -92,8 +92,8 @@ ways = pytest.mark.parametrize("direct", [True, False], ids=["directly", "boto3"
         (answer(b"<html>", b"HTTP/1.1 503 Slow\r\n"), "503"),
         (answer(b"<html>Sign in</html>"), ""),
         (answer(b"[]"), ""),
-        (answer(b"{}"), "no answer"),
-        (b"HTTP/1.1 204 No Content\r\n\r\n", "no answer"),
+        (answer(b"{}"), "valid"),
+        (b"HTTP/1.1 204 No Content\r\n\r\n", "valid"),
         (b"", "Error"),
     ],
     ids=[
@@ -188,7 +188,7 @@ def test_a_table_that_is_gone_does_not_come_back(direct: bool) -> None:
     async def script(peer: Peer, _: dict[str, Any]) -> None:
         await peer.send(refusal("ResourceNotFoundException"))
 
-    with pytest.raises(LeaseTableError, match="the lease table leases is gone"):
+    with pytest.raises(LeaseTableError, match="the lease table leases no longer exists"):
         asked(script, lambda table: table.scan(), direct)
 
 

@@ -11,6 +11,9 @@ from typing import Any
 
 import boto3
 import botocore.auth
+import botocore.client
+import botocore.credentials
+import botocore.session
 import pytest
 
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
@@ -87,8 +90,9 @@ class Recorded(Exception):
     ],
     ids=lambda options: ",".join(map(str, options.values())) or "plain",
 )
+@pytest.mark.parametrize("with_arn", [True, False])
 def test_it_sends_what_boto3_would(
-    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+    with_arn, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Byte for byte what is signed, and so its signature."""
     moment = dt.datetime(2026, 3, 4, 5, 6, 7)  # noqa: DTZ001 - as botocore has it
@@ -102,6 +106,9 @@ def test_it_sends_what_boto3_would(
 
     client.meta.events.register("before-send.kinesis.GetRecords", record)
     asked = {"ShardIterator": "AAA/b+c==", "Limit": 10_000}
+    if with_arn:
+        place = f"{client.meta.partition}:kinesis:{client.meta.region_name}"
+        asked["StreamARN"] = f"arn:{place}:111122223333:stream/s"
     with pytest.raises(Recorded):
         client.get_records(**asked)
     with pytest.raises(Recorded):
@@ -242,5 +249,42 @@ def test_without_keys_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(ConsumerError, match="GetRecords: Unable to locate credentials"):
             await kinesis.call("GetRecords", {"ShardIterator": "any"})
         await kinesis.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("direct", [True, False])
+def test_tracing_sees_reads_unless_they_are_direct(direct, monkeypatch):
+    traced, make_api_call = [], botocore.client.BaseClient._make_api_call
+
+    def trace(client, operation, request):  # The method that X-Ray and OpenTelemetry wrap.
+        traced.append(operation)
+        return make_api_call(client, operation, request)
+
+    monkeypatch.setattr(botocore.client.BaseClient, "_make_api_call", trace)
+
+    async def main():
+        async with stream() as served, port(served.url, direct=direct) as kinesis:
+            await kinesis.call("GetRecords", {"ShardIterator": served.iterator()})
+
+    asyncio.run(main())
+    assert traced == ([] if direct else ["GetRecords"])
+
+
+def test_credentials_that_are_still_expired_after_a_refresh_are_retried(monkeypatch):
+    keys = {"access_key": "a", "secret_key": "b", "token": "c", "expiry_time": "2020-01-01T00:00Z"}
+    expired = botocore.credentials.RefreshableCredentials.create_from_metadata(
+        keys, keys.copy, "test"
+    )
+    monkeypatch.setattr(botocore.session.Session, "get_credentials", lambda self: expired)
+
+    async def main():
+        without_keys = {"aws_access_key_id": None, "aws_secret_access_key": None}
+        async with stream() as served, port(served.url, **without_keys) as kinesis:
+            request = {"ShardIterator": served.iterator()}
+            with pytest.raises(KinesisUnreachable, match="still expired"):
+                await kinesis.call("GetRecords", request)
+            keys["expiry_time"] = "2100-01-01T00:00Z"
+            assert (await kinesis.call("GetRecords", request))["Records"] == []
 
     asyncio.run(main())

@@ -125,7 +125,7 @@ async def test_a_hand_over_waits_thirty_seconds_for_a_handler_and_no_longer(
     assert stage.rows[SHARD].owner == SECOND
     assert row.checkpoint.value == stage.rows[SHARD].checkpoint.value == first
     assert 30 <= (stage.seen[2].at_s - asked_s) < 40
-    assert "given up while 1 records are still being handled" in caplog.text
+    assert "released the lease while 1 records were still being handled" in caplog.text
 
 
 class _CountsScans(SharedTable):

@@ -252,7 +252,7 @@ def test_two_processes_with_leases_of_their_own_on_one_consumer_are_told() -> No
         done, _ = await asyncio.wait(ends, timeout=120, return_when=asyncio.FIRST_COMPLETED)
         next(iter(done)).result()
 
-    with pytest.raises(ConsumerEvicted, match="consumer name of its own"):
+    with pytest.raises(ConsumerEvicted, match="its own consumer name"):
         play(scene)
 
 
@@ -361,4 +361,4 @@ async def test_one_that_is_too_slow_is_said_loudly_and_counts_as_lag(
     data, lag_ms = stage.data, alone.stats().lag_ms
     assert data == []
     assert lag_ms > 60_000
-    assert "the lease table has not answered in time" in caplog.text
+    assert "lease table requests have failed" in caplog.text

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from random import Random
 from typing import Any
 
 import pytest
 
+from shardlane.consumer.control_plane import PatientCaller, identified
 from shardlane.consumer.errors import KinesisRefused, StreamNotFound
+from shardlane.consumer.leases import Lease
 from shardlane.consumer.position import Position
 from shardlane.consumer.source import Source
 from shardlane.record import Record
@@ -161,6 +164,44 @@ async def test_the_rows_of_trimmed_parents_are_deleted_once_their_children_have_
     assert set(stage.rows) == {SECOND, THIRD}
 
 
+@EACH_SOURCE
+async def test_ancestors_whose_leases_the_kcl_deleted_are_not_replayed(stage, source):
+    for shard_id in (FIRST, SECOND):
+        stage.put("ancestor", hash_key=0)
+        stage.split(shard_id)
+        await asyncio.sleep(2)
+    stage.put("grandchild", hash_key=0)
+    first = stage.start(source=source)
+    await stage.until(3)
+    await stage.stop(first)
+    stage.seen.clear()
+    for shard_id in (FIRST, SECOND, THIRD):  # The third is open, and nothing proves it finished.
+        del stage.table.rows[shard_id]
+    stage.put("new", hash_key=0)
+    stage.put("sibling", hash_key=LAST_KEY)
+    await asyncio.sleep(5)
+    second = stage.start(source=source, start=Position.latest())
+    await asyncio.sleep(20)
+    assert sorted(stage.data) == ["new", "sibling"]
+    await second.seek(Position.latest())
+    await asyncio.sleep(150)
+    assert len(stage.data) == 2
+
+
+async def test_a_requested_start_in_a_child_does_not_finish_its_parent(stage):
+    stage.put("parent")
+    stage.split()
+    start = Position.sequence(SECOND, stage.put("child", hash_key=0))
+    stream = await identified(PatientCaller(stage.port, Random(1)), STREAM)
+    table = await stage.store.open(stream)
+    await table.create(
+        Lease(shard_id=SECOND, checkpoint=start.checkpoint_for(SECOND), parents=frozenset({FIRST}))
+    )
+    stage.start(start=start)
+    await stage.until(2)
+    assert stage.data == ["parent", "child"]
+
+
 def test_more_shards_than_one_page_are_all_read() -> None:
     """The service refuses a token beside a stream; it comes alone."""
 
@@ -175,12 +216,12 @@ def test_more_shards_than_one_page_are_all_read() -> None:
 
 def test_a_listing_whose_token_expires_starts_again() -> None:
     async def scene(stage: Stage) -> int:
-        expired = 0
+        listings = 0
 
         def expire(operation: str, request: Mapping[str, Any]) -> None:
-            nonlocal expired
-            if operation == "ListShards" and "NextToken" in request and not expired:
-                expired += 1
+            nonlocal listings
+            listings += operation == "ListShards" and "NextToken" not in request
+            if "NextToken" in request and listings == 1:  # An expired token stays expired.
                 raise KinesisRefused("ExpiredNextTokenException", "too late", operation)
 
         stage.port.page_size = 2
@@ -315,6 +356,31 @@ async def test_a_stream_that_was_created_again_is_read_from_its_horizon(stage: S
     stage.put("2")
     await stage.until(2, within_s=200)
     assert stage.data == ["1", "2"]
+
+
+async def test_leases_of_an_earlier_stream_are_not_taken_before_they_are_replaced(stage):
+    """The old parent's SHARD_END would let the new child overtake the new parent."""
+    stage.split()
+    first = stage.start()
+    await asyncio.sleep(10)
+    await stage.stop(first)
+    stage.call("DeleteStream")
+    stage.call("CreateStream", ShardCount=1)
+    await asyncio.sleep(1)
+    stage.put("parent")
+    stage.split()
+    stage.put("child")
+
+    def slow_listing(operation, request):
+        if operation == "ListShards":
+            raise KinesisRefused("LimitExceededException", "slow down", operation)
+
+    stage.port.meddle = slow_listing
+    stage.start()
+    await asyncio.sleep(3)
+    stage.port.meddle = lambda *_: None
+    await stage.until(2)
+    assert stage.data == ["parent", "child"]
 
 
 def test_a_stream_that_is_gone_ends_the_run_with_an_error() -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from shardlane.backoff import Backoff
 from shardlane.consumer.errors import (
     ConsumerError,
     KinesisRefused,
@@ -23,13 +24,13 @@ from shardlane.consumer.leases import (
     StreamIdentity,
 )
 from shardlane.consumer.lineage import Shard, shard_of
-from shardlane.policy import Backoff
 
 _log = logging.getLogger(__name__)
 
 ACTIVE_WITHIN_S = 300.0
 """A new stream or registered consumer is usually ACTIVE within seconds."""
 _LOOK_AGAIN_S = 1.0
+_QUIET_RETRIES = 3
 _BACKOFF = Backoff(first_ms=500.0, factor=2.0, most_ms=10_000.0)
 
 
@@ -51,11 +52,12 @@ class PatientCaller:
             try:
                 return await self.kinesis.call(operation, request)
             except KinesisUnreachable as error:
-                _log.warning("%s: %s; trying again", operation, error)
+                _log.warning("%s failed, retrying: %s", operation, error)
             except KinesisRefused as refusal:
                 if meaning_of(refusal) not in (Refusal.THROTTLED, Refusal.PASSING):
                     raise
-                _log.info("%s; trying again", refusal)
+                level = logging.WARNING if failures >= _QUIET_RETRIES else logging.INFO
+                _log.log(level, "%s; retrying", refusal)
             failures += 1
             await asyncio.sleep(_BACKOFF.wait_ms(failures, self.random.random()) / 1000)
 
@@ -72,7 +74,9 @@ async def identified(caller: PatientCaller, name_or_arn: str) -> StreamIdentity:
             answer = await caller.call("DescribeStreamSummary", stream_request(name_or_arn))
         except KinesisRefused as refusal:
             if meaning_of(refusal) is Refusal.NOT_FOUND:
-                raise StreamNotFound(f"there is no stream {name_or_arn} here") from refusal
+                raise StreamNotFound(
+                    f"stream {name_or_arn} was not found; check the name, account and Region"
+                ) from refusal
             raise
         summary = answer["StreamDescriptionSummary"]
         status = summary["StreamStatus"]
@@ -81,6 +85,8 @@ async def identified(caller: PatientCaller, name_or_arn: str) -> StreamIdentity:
                 name=summary["StreamName"],
                 arn=summary["StreamARN"],
                 created_ms=int(summary["StreamCreationTimestamp"] * 1000),
+                retention_ms=summary.get("RetentionPeriodHours", 24) * 3_600_000,
+                routes_by_key=summary.get("RecordDistributionStrategy") != "AUTO",
             )
         if status == "DELETING":
             raise StreamNotFound(f"the stream {name_or_arn} is being deleted")
@@ -139,6 +145,26 @@ async def registered_consumer(caller: PatientCaller, stream_arn: str, name: str)
         await asyncio.sleep(_LOOK_AGAIN_S)
 
 
+@dataclass(eq=False)
+class RegisteredConsumer:
+    """The enhanced fan-out consumer that all shard readers of a subscription share."""
+
+    caller: PatientCaller
+    stream_arn: str
+    name: str
+    arn: str = ""
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    async def look_up(self, stale_arn: str = "") -> None:
+        """Finds the current ARN, which changes whenever the consumer is registered again."""
+        async with self._lock:
+            if self.arn != stale_arn:
+                return  # Another shard's reader has already found it.
+            self.arn = await registered_consumer(self.caller, self.stream_arn, self.name)
+            if stale_arn and self.arn != stale_arn:
+                _log.warning("the consumer %s was deregistered; now using %s", self.name, self.arn)
+
+
 async def _register(caller: PatientCaller, stream_arn: str, name: str) -> None:
     request = {"StreamARN": stream_arn, "ConsumerName": name}
     try:
@@ -149,13 +175,15 @@ async def _register(caller: PatientCaller, stream_arn: str, name: str) -> None:
             return  # another process was faster
         if refusal.code == "LimitExceededException" and await _is_crowded(caller, stream_arn):
             raise StreamConsumerError(
-                f"{stream_arn} has 20 registered consumers already, the most that a provisioned "
-                f"stream may have; deregister one, or read with one of them instead of {name}"
+                f"{stream_arn} already has 20 registered consumers, the limit for a provisioned "
+                f"stream; deregister one, or use an existing consumer instead of {name}"
             ) from refusal
         if meaning_of(refusal) not in (Refusal.THROTTLED, Refusal.PASSING):
             raise
+        _log.warning("cannot register the consumer %s, retrying: %s", name, refusal)
         await asyncio.sleep(_LOOK_AGAIN_S)
-    except KinesisUnreachable:
+    except KinesisUnreachable as error:
+        _log.warning("cannot register the consumer %s, retrying: %s", name, error)
         await asyncio.sleep(_LOOK_AGAIN_S)
 
 

@@ -8,11 +8,11 @@ from shardlane.errors import ShardlaneError
 
 
 class ConsumerError(ShardlaneError):
-    """The root of what the long-running consumer raises."""
+    """Base class of the errors that the long-running consumer raises."""
 
 
 class StreamNotFound(ConsumerError):
-    """There is no stream of that name or ARN (any more)."""
+    """The stream does not exist or is being deleted."""
 
 
 class StreamConsumerError(ConsumerError):
@@ -24,11 +24,11 @@ class ConsumerEvicted(StreamConsumerError):
 
 
 class LeaseTableError(ConsumerError):
-    """The lease table cannot be made, read or used for this stream."""
+    """The lease table cannot be created, read or used for this stream."""
 
 
 class KinesisRefused(ConsumerError):
-    """The service answered with an error."""
+    """Kinesis returned an error."""
 
     def __init__(self, code: str, message: str, operation: str) -> None:
         super().__init__(f"{operation}: {code}: {message}")
@@ -38,7 +38,7 @@ class KinesisRefused(ConsumerError):
 
 
 class KinesisUnreachable(ConsumerError):
-    """There was no usable answer: a time-out, a broken connection, a broken event stream."""
+    """Kinesis returned no usable response, for example after a timeout or a broken connection."""
 
 
 class Refusal(Enum):
@@ -47,7 +47,7 @@ class Refusal(Enum):
     THROTTLED = "throttled"
     """Wait, with backoff; what was asked for stays as it is."""
     EXPIRED = "expired"
-    """Open a new iterator after the last record that was delivered."""
+    """Get a new iterator or pagination token."""
     INVALID = "invalid"
     """The position is not one of this shard (any more)."""
     IN_USE = "in use"
@@ -67,12 +67,12 @@ _MEANINGS = {
     "ThrottlingException": Refusal.THROTTLED,
     "Throttling": Refusal.THROTTLED,
     "ExpiredIteratorException": Refusal.EXPIRED,
+    "ExpiredNextTokenException": Refusal.EXPIRED,
     "InvalidArgumentException": Refusal.INVALID,
     "ResourceInUseException": Refusal.IN_USE,
     "ResourceNotFoundException": Refusal.NOT_FOUND,
     "AccessDeniedException": Refusal.DENIED,
     "UnrecognizedClientException": Refusal.DENIED,
-    "InvalidSignatureException": Refusal.DENIED,
     "MissingAuthenticationTokenException": Refusal.DENIED,
     "IncompleteSignatureException": Refusal.DENIED,
     "ValidationException": Refusal.DENIED,
@@ -87,4 +87,7 @@ the Kinesis Data Streams API Reference."""
 
 
 def meaning_of(error: KinesisRefused) -> Refusal:
+    # Clock skew and a paused process cause this code too; only a wrong secret key is permanent.
+    if error.code == "InvalidSignatureException" and "does not match" in str(error):
+        return Refusal.DENIED
     return _MEANINGS.get(error.code, Refusal.PASSING)

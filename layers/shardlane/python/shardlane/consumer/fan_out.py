@@ -1,4 +1,4 @@
-"""Reads a shard by SubscribeToShard, and the choice between the two."""
+"""Reads a shard by SubscribeToShard (enhanced fan-out)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from shardlane.backoff import Backoff
+from shardlane.consumer.control_plane import RegisteredConsumer
 from shardlane.consumer.errors import (
     ConsumerEvicted,
     KinesisRefused,
@@ -25,7 +27,6 @@ from shardlane.consumer.reader import (
     StartingPosition,
     refused,
 )
-from shardlane.policy import Backoff
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +70,7 @@ class FanOutReader:
 
     shard: ShardSink
     service: Service
-    consumer_arn: str
+    consumer: RegisteredConsumer
     rules: SubscriptionRules
     floor: Floor
     """The shard's in this process: the next reader goes on with it."""
@@ -87,6 +88,7 @@ class FanOutReader:
             await self.shard.room()
             await self.shard.confirm(_now_s() - self.fresh_s)
             end: ShardEnd | ShardMissing | None = None
+            arn = self.consumer.arn
             try:
                 end = await self._subscription()
             except KinesisRefused as refusal:
@@ -96,24 +98,36 @@ class FanOutReader:
                 else:
                     self._back_off(self.rules.backoff)
             except KinesisUnreachable as error:
-                _log.info("%s: the subscription broke: %s", self.shard.shard_id, error)
+                _log.info("%s: the subscription failed: %s", self.shard.shard_id, error)
+                self.shard.read_failed(str(error))
                 self.shard.counters.read_errors += 1
                 self._back_off(self.rules.backoff)
+            if isinstance(end, ShardMissing) and await self._consumer_was_replaced(arn):
+                continue
             if end is not None:
                 return end
+
+    async def _consumer_was_replaced(self, arn: str) -> bool:
+        """Kinesis reports a missing consumer with the same code as a missing shard or stream."""
+        try:
+            await self.consumer.look_up(arn)
+        except KinesisRefused as refusal:
+            if meaning_of(refusal) is not Refusal.NOT_FOUND:
+                raise
+        return self.consumer.arn != arn
 
     async def _subscription(self) -> ShardEnd | None:
         """One subscription from its start to its end."""
         began_s, shard = _now_s(), self.shard
         source = await self.service.kinesis.subscribe(
             {
-                "ConsumerARN": self.consumer_arn,
+                "ConsumerARN": self.consumer.arn,
                 "ShardId": shard.shard_id,
                 "StartingPosition": shard.position.request("Type", "SequenceNumber"),
             }
         )
         shard.counters.subscribes += 1
-        _log.info("%s: subscribed, %s", shard.shard_id, shard.position)
+        _log.info("%s: subscribed at %s", shard.shard_id, shard.position)
         # Counted from the answer: the service counts from somewhere between the two.
         self.floor.due_s = _now_s() + self.rules.floor_s
         try:
@@ -122,6 +136,10 @@ class FanOutReader:
                 if end is not None:
                     return end
                 await self.shard.room()
+        except KinesisRefused as refusal:
+            # A takeover ends a subscription either cleanly or with ResourceInUseException.
+            if meaning_of(refusal) is not Refusal.IN_USE:
+                raise
         finally:
             await source.close()
         await self._ended(_now_s() - began_s)
@@ -153,20 +171,21 @@ class FanOutReader:
         if lived_s >= self.rules.early_s:
             self._early_ends = self._failures = 0
             return
+        self.shard.read_failed(f"the subscription ended after only {lived_s:.0f} s")
         # Nobody can take over a subscription that is younger than the floor: that was the network,
         # or the service, and asking every few seconds for ever would not help it.
         if lived_s < self.rules.floor_s:
-            _log.warning("%s: its subscription ended at once", self.shard.shard_id)
+            _log.warning("%s: the subscription ended immediately", self.shard.shard_id)
             self.shard.counters.read_errors += 1
             self._back_off(self.rules.at_once)
         else:
             self._early_ends += 1
         if self.alone and self._early_ends >= self.rules.early_ends:
             raise ConsumerEvicted(
-                f"the registered consumer {self.consumer_arn} is used by another process: this "
-                f"one's subscription of {self.shard.shard_id} was ended early "
-                f"{self._early_ends} times in a row. Use a consumer name of its own for each "
-                "application, and a shared lease store for several processes of one application"
+                f"the registered consumer {self.consumer.arn} is used by another process: the "
+                f"subscription to {self.shard.shard_id} was taken over {self._early_ends} times in "
+                "a row. Give each application its own consumer name, and use a shared lease store "
+                "for the processes of one application"
             )
         await self.shard.confirm(_now_s())
 

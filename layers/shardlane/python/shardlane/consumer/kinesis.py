@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import socket
 import threading
-from binascii import a2b_base64
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate_to_datetime
-from typing import Any, NoReturn, NotRequired, Protocol, TypedDict, TypeVar
+from functools import lru_cache
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from shardlane.clock import SystemClock
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
-from shardlane.consumer.signed_calls import Call, by_boto3, call_of
+from shardlane.consumer.responses import Decode, page_decoder
+from shardlane.consumer.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.threads import DaemonPool
 
 
@@ -53,21 +53,32 @@ T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
+_EVENT = "SubscribeToShardEvent"
 TIMEOUT_S = 40.0
 """Without a byte of an answer. Longer than a reader waits for an event: it gives up first."""
-MOST_CALLS = 64
+MAX_CALLS = 64
 """Calls under way together; more wait for their turn."""
 
 
 class Boto3Kinesis:
-    """A ``KinesisPort``. Its client is made at the first call, in a thread: loading boto3's models
-    takes a while. GetRecords is signed and sent by botocore's parts, which costs half."""
+    """The connection to Kinesis. The client is created in a thread at the first call.
 
-    def __init__(self, **options: Any) -> None:
-        """``options`` are those of botocore's ``create_client`` (``region_name``,
-        ``endpoint_url``, …), and ``profile``."""
+    Args:
+        direct: Decode records without botocore's model parser, which saves most of the CPU time.
+            botocore still signs and sends the requests. Pass False if tracing (X-Ray,
+            OpenTelemetry) or botocore event hooks must see GetRecords calls.
+        **options: ``profile``, and arguments of botocore's ``create_client`` such as
+            ``region_name`` and ``endpoint_url``.
+
+    Example:
+        ``Subscription("orders", kinesis=Boto3Kinesis(region_name="eu-west-1"))``
+    """
+
+    def __init__(self, *, direct: bool = True, **options: Any) -> None:
+        self._decode = page_decoder() if direct else None
+        self._warned_of_clock = False
         self._options = options
-        self._pool = DaemonPool("shardlane-kinesis", MOST_CALLS)
+        self._pool = DaemonPool("shardlane-kinesis", MAX_CALLS)
         self._lock = threading.Lock()
         self._client: Any = None
         self._read: Call
@@ -85,7 +96,7 @@ class Boto3Kinesis:
         return answer
 
     async def subscribe(self, request: Mapping[str, Any]) -> EventStream:
-        stream = EventStream(lambda: self._made().subscribe_to_shard(**request))
+        stream = EventStream(lambda: self._made().subscribe_to_shard(**request), self._decode)
         try:
             await stream.open()
         except BaseException:
@@ -96,15 +107,15 @@ class Boto3Kinesis:
     def service_ms(self) -> float:
         if self._told is None:
             # AWS dates every answer; something between here and there, or a stand-in, does not.
-            _log.warning("the service does not tell its time: taking this machine's clock for it")
+            if not self._warned_of_clock:
+                self._warned_of_clock = True
+                _log.warning("Kinesis responses have no Date header; using the local clock")
             return SystemClock.wall_ms()
         date, told_s = self._told
-        return (
-            parsedate_to_datetime(date).timestamp() * 1000
-            + (SystemClock.monotonic_s() - told_s) * 1000
-        )
+        return _epoch_ms(date) + (SystemClock.monotonic_s() - told_s) * 1000
 
     async def close(self) -> None:
+        """Releases connections and threads without waiting for calls in flight."""
         self._pool.close()
         if self._client is not None:
             self._client.close()
@@ -122,9 +133,15 @@ class Boto3Kinesis:
                 try:
                     client = make_client(self._options)
                 except Exception as error:  # a missing region, a profile that is not there
-                    raise ConsumerError(f"cannot make a Kinesis client: {error}") from error
-                self._read, self._client = call_of(client, records_reader()), client
+                    raise ConsumerError(f"cannot create a Kinesis client: {error}") from error
+                self._read = call_of(client, self._decode) if self._decode else by_boto3(client)
+                self._client = client
             return self._client
+
+
+@lru_cache(maxsize=1)
+def _epoch_ms(http_date: str) -> float:
+    return parsedate_to_datetime(http_date).timestamp() * 1000
 
 
 def make_client(options: Mapping[str, Any]) -> Any:
@@ -152,48 +169,12 @@ def make_client(options: Mapping[str, Any]) -> Any:
     return session.create_client("kinesis", config=config, **options)
 
 
-class _Record(TypedDict):
-    SequenceNumber: str
-    PartitionKey: NotRequired[str | None]
-    Data: bytes
-    ApproximateArrivalTimestamp: float
-
-
-class _Answer(TypedDict):
-    """What is read of an answer of GetRecords."""
-
-    Records: list[_Record]
-    NextShardIterator: NotRequired[str | None]
-    MillisBehindLatest: NotRequired[int | None]
-    ChildShards: NotRequired[list[Any] | None]
-
-
-def records_reader() -> Callable[[bytes], Any]:
-    """Makes an ``_Answer`` of a body. Raises ``ValueError`` for what is none: something between
-    here and the service may answer."""
-    try:
-        import msgspec
-    except ImportError:
-        return _with_json
-    return msgspec.json.Decoder(_Answer).decode
-
-
-def _with_json(body: bytes) -> Any:
-    """Without the library that ``shardlane[cli]`` brings: it takes four times as long."""
-    answer = json.loads(body)
-    try:
-        for record in answer["Records"]:
-            record["Data"] = a2b_base64(record["Data"])
-    except (KeyError, TypeError) as error:
-        raise ValueError(f"this is no answer of GetRecords: {body[:80]!r}") from error
-    return answer
-
-
 class EventStream:
     """Reads an event when it is asked for one, so what waits is the service and no queue here."""
 
-    def __init__(self, subscribe: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, subscribe: Callable[[], Mapping[str, Any]], decode: Decode | None) -> None:
         self._subscribe = subscribe
+        self._decode = decode
         self._pool = DaemonPool("shardlane-subscription", 1)
         self._stream: Any = None
         self._events: Iterator[Mapping[str, Any]]
@@ -203,8 +184,7 @@ class EventStream:
         await self._run(self._open)
 
     async def next_event(self) -> Mapping[str, Any] | None:
-        event = await self._run(lambda: next(self._events, None))
-        return None if event is None else event.get("SubscribeToShardEvent", {})
+        return await self._run(lambda: next(self._events, None))
 
     async def close(self) -> None:
         """boto3 offers no way to interrupt a read: closing its stream waits for it. So the socket
@@ -227,12 +207,25 @@ class EventStream:
 
     def _open(self) -> None:
         self._stream = self._subscribe()["EventStream"]
-        self._events = iter(self._stream)
+        self._events = _events_of(self._stream, self._decode)
 
     def _close(self) -> None:
         if self._stream is not None:
             with contextlib.suppress(Exception):  # a connection that was shut down under it
                 self._stream.close()
+
+
+def _events_of(stream: Any, decode: Decode | None) -> Iterator[Mapping[str, Any]]:
+    """botocore splits the stream into frames, verifies their checksums and raises their errors."""
+    frames = getattr(stream, "_event_generator", None)
+    if decode is None or frames is None:
+        yield from (event[_EVENT] for event in stream if _EVENT in event)
+        return
+    for frame in frames:
+        if frame.headers.get(":event-type") == _EVENT:
+            yield decode(frame.payload)
+        else:
+            stream._parse_event(frame)  # Raises for an exception; ignores an unknown event type.
 
 
 def raise_translated(error: Exception, operation: str) -> NoReturn:
@@ -260,6 +253,6 @@ def raise_translated(error: Exception, operation: str) -> NoReturn:
     broken = (BotoCoreError, ResponseParserError, ParserError, OSError, ValueError)
     of_urllib3 = type(error).__module__.startswith("urllib3.")  # botocore lets it through
     # AttributeError: what is left of a connection that was shut down during a read.
-    if of_urllib3 or isinstance(error, (*broken, AttributeError)):
+    if of_urllib3 or is_refresh_failure(error) or isinstance(error, (*broken, AttributeError)):
         raise KinesisUnreachable(f"{operation}: {type(error).__name__}: {error}") from error
     raise error

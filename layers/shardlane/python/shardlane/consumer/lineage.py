@@ -73,3 +73,23 @@ def _children_begun(parent: Lease, rows: Mapping[str, Lease], listed: Collection
         if row is not None and not (row.checkpoint.is_number or row.is_ended):
             return False
     return True
+
+
+def finished_ancestors(shards: Mapping[str, Shard], rows: Mapping[str, Lease]) -> set[str]:
+    """The ancestors of all shards in which a record has been checkpointed.
+
+    A shard starts only after its parents have ended, so these are finished even if they have no
+    lease: the KCL deletes a parent's lease as soon as its children are being processed.
+    """
+    pending = [
+        row.shard_id
+        for row in rows.values()
+        # A negative sub-sequence number marks a requested start, not progress.
+        if row.is_ended or (row.checkpoint.is_number and row.checkpoint.sub >= 0)
+    ]
+    finished: set[str] = set()
+    while pending:
+        if (shard := shards.get(pending.pop())) is not None:
+            pending += shard.parents - finished
+            finished |= shard.parents
+    return finished

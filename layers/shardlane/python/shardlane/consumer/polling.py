@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any
 
+from shardlane.backoff import Backoff
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable, Refusal, meaning_of
 from shardlane.consumer.lineage import shard_of
 from shardlane.consumer.reader import Service, ShardEnd, ShardMissing, ShardSink, refused
-from shardlane.errors import SettingsError
-from shardlane.policy import Backoff
+from shardlane.validation import check_number
 
 READS_PER_S = 5.0
 """GetRecords calls a shard grants each second, to all its readers together (GetRecords, API
@@ -49,14 +49,9 @@ class Pacing:
     """Between refused reads, with full jitter."""
 
     def __post_init__(self) -> None:
-        if not 0 < self.reads_per_s <= READS_PER_S:
-            raise SettingsError(
-                f"reads_per_s={self.reads_per_s}: allowed is more than 0, at most {READS_PER_S:g}"
-            )
-        if self.interval_s < 0:
-            raise SettingsError(f"interval_s={self.interval_s}: allowed is 0 or more")
-        if self.bytes_per_s <= 0:
-            raise SettingsError(f"bytes_per_s={self.bytes_per_s}: allowed is more than 0")
+        check_number("reads_per_s", self.reads_per_s, 0, READS_PER_S, exclusive=True)
+        check_number("interval_s", self.interval_s)
+        check_number("bytes_per_s", self.bytes_per_s, exclusive=True, allow_infinity=True)
 
 
 class Pace:
@@ -106,8 +101,8 @@ class Pace:
         self.due_s = max(self.due_s, now_s + wait_s)
 
 
-MOST_RECORDS = 10_000
-MOST_BYTES = 10 * 1024 * 1024
+MAX_RECORDS = 10_000
+MAX_BYTES = 10 * 1024 * 1024
 """The most that one GetRecords may return (GetRecords, API Reference)."""
 _WRITTEN_PER_S = 1024 * 1024
 """The most that a shard takes (PutRecords, API Reference)."""
@@ -136,7 +131,6 @@ class PollingReader:
             try:
                 answer = await self._ask()
             except KinesisRefused as refusal:
-                self._shard.got_nothing()
                 missing = refused(self._shard, refusal)
                 if missing is not None:
                     return missing
@@ -144,8 +138,8 @@ class PollingReader:
                     self._iterator = None
                 if meaning_of(refusal) is not Refusal.EXPIRED:
                     self._back_off()
-            except KinesisUnreachable:
-                self._shard.got_nothing()
+            except KinesisUnreachable as error:
+                self._shard.read_failed(str(error))
                 self._shard.counters.read_errors += 1
                 self._back_off()
             else:
@@ -155,7 +149,7 @@ class PollingReader:
 
     def _may_bring(self) -> int:
         """Bytes: what may have been written since the last read."""
-        whole_s = int(min(_now_s() - self._at_tip_s, MOST_BYTES // _WRITTEN_PER_S - 1))
+        whole_s = int(min(_now_s() - self._at_tip_s, MAX_BYTES // _WRITTEN_PER_S - 1))
         return (whole_s + 1) * _WRITTEN_PER_S
 
     async def _ask(self) -> Mapping[str, Any]:
@@ -170,7 +164,12 @@ class PollingReader:
             self._iterator = opened["ShardIterator"]
         self._asked_s = _now_s()
         self._pace.started(self._asked_s)
-        request = {"ShardIterator": self._iterator, "Limit": MOST_RECORDS}
+        # The ARN is required for a stream in another account.
+        request = {
+            "StreamARN": self._service.stream_arn,
+            "ShardIterator": self._iterator,
+            "Limit": MAX_RECORDS,
+        }
         return await kinesis.call("GetRecords", request)
 
     def _take(self, answer: Mapping[str, Any]) -> ShardEnd | None:
@@ -179,6 +178,7 @@ class PollingReader:
         self._iterator = answer.get("NextShardIterator")
         self._at_tip_s = float("-inf") if behind_ms else self._asked_s
         self._pace.answered(size_bytes, self._service.random.random(), at_tip=not behind_ms)
+        self._shard.next_read_planned(self._pace.due_s)
         if self._iterator is not None:
             return None
         return ShardEnd(tuple(shard_of(each) for each in answer.get("ChildShards") or ()))

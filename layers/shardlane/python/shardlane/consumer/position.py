@@ -12,51 +12,86 @@ from shardlane.consumer.leases import (
     TRIM_HORIZON,
     Checkpoint,
 )
-from shardlane.errors import SettingsError
+from shardlane.validation import check_choice, check_integer, invalid
 
-ALLOWED = "horizon, latest, timestamp:EPOCH_MS_OR_ISO, sequence:SHARD_ID:NUMBER"
+_FORMS = "horizon, latest, timestamp:EPOCH_MS_OR_ISO or sequence:SHARD_ID:NUMBER"
+_CHECKPOINTS = {"horizon": TRIM_HORIZON, "latest": LATEST, "timestamp": AT_TIMESTAMP}
+_KINDS = {checkpoint: kind for kind, checkpoint in _CHECKPOINTS.items()}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Position:
-    """Made by ``horizon``, ``latest``, ``timestamp`` or ``sequence``."""
+    """Where shards without a checkpoint start, or where ``Subscription.seek`` moves them.
 
-    checkpoint: str = TRIM_HORIZON
-    """As leases have it, in ``shard_id`` if that is given; other shards start at the horizon."""
-    at_ms: int | None = None
-    shard_id: str | None = None
+    Create one with ``horizon``, ``latest``, ``timestamp``, ``sequence`` or ``parse``.
+
+    Raises:
+        SettingsError: The timestamp or sequence number is invalid.
+
+    Example:
+        ``Subscription("orders", start=Position.parse("timestamp:2026-03-01T00:00:00Z"))``
+    """
+
+    checkpoint: str
+    """The position in the lease table's notation."""
+    at_ms: int | None
+    shard_id: str | None
+
+    def __init__(
+        self,
+        checkpoint: str = TRIM_HORIZON,
+        at_ms: int | None = None,
+        shard_id: str | None = None,
+        sequence_number: str | None = None,
+        *,
+        kind: str | None = None,
+    ) -> None:
+        # The first argument may be a checkpoint or a kind.
+        if kind is not None:
+            checkpoint = check_choice("kind", kind, (*_CHECKPOINTS, "sequence"))
+        if checkpoint == "sequence" or sequence_number is not None:
+            checkpoint = _checked_number(sequence_number)
+        object.__setattr__(self, "checkpoint", _CHECKPOINTS.get(checkpoint, checkpoint))
+        object.__setattr__(self, "at_ms", at_ms)
+        object.__setattr__(self, "shard_id", shard_id)
+
+    @property
+    def kind(self) -> str:
+        """``"horizon"``, ``"latest"``, ``"timestamp"`` or ``"sequence"``."""
+        return _KINDS.get(self.checkpoint, "sequence")
+
+    @property
+    def sequence_number(self) -> str | None:
+        """The sequence number of a ``sequence`` position, otherwise None."""
+        return None if self.checkpoint in _KINDS else self.checkpoint
 
     @staticmethod
     def horizon() -> Position:
-        """The oldest record that retention has left."""
+        """The oldest available record (TRIM_HORIZON)."""
         return Position()
 
     @staticmethod
     def latest() -> Position:
-        """From now on, by the service's clock.
+        """Records that arrive from now on (LATEST).
 
-        "Now" is stored and kept, so that a restart before the first checkpoint loses nothing. The
-        service tells its time in whole seconds: up to a second of older records may come along.
+        The time is stored in the lease, so a restart before the first checkpoint loses nothing.
+        Kinesis reports its time in whole seconds, so up to a second of older records is included.
         """
         return Position(LATEST)
 
     @staticmethod
     def timestamp(at_ms: int) -> Position:
         """The first record that arrived at ``at_ms`` (epoch milliseconds) or later."""
-        if isinstance(at_ms, bool) or not isinstance(at_ms, int) or at_ms < 0:
-            raise SettingsError(f"timestamp {at_ms!r}: allowed are epoch milliseconds, 0 or more")
-        return Position(AT_TIMESTAMP, at_ms)
+        return Position(AT_TIMESTAMP, check_integer("timestamp (epoch milliseconds)", at_ms, 0))
 
     @staticmethod
     def sequence(shard_id: str, sequence_number: str) -> Position:
-        """That record, in that shard; other shards start at the horizon."""
-        if not (sequence_number.isascii() and sequence_number.isdigit()):
-            raise SettingsError(f"sequence number {sequence_number!r}: allowed are decimal digits")
-        return Position(sequence_number, shard_id=shard_id)
+        """The given record of the given shard. Other shards start at their oldest record."""
+        return Position(_checked_number(sequence_number), shard_id=shard_id)
 
     @staticmethod
     def parse(text: str) -> Position:
-        """The position that a command line names; raises ``SettingsError`` saying what may be."""
+        """Parses ``horizon``, ``latest``, ``timestamp:EPOCH_MS_OR_ISO`` or ``sequence:SHARD:N``."""
         kind, _, rest = text.partition(":")
         if text in ("horizon", "latest"):
             return Position.horizon() if text == "horizon" else Position.latest()
@@ -65,17 +100,23 @@ class Position:
         shard_id, _, number = rest.rpartition(":")
         if kind == "sequence" and shard_id:
             return Position.sequence(shard_id, number)
-        raise SettingsError(f"position {text!r}: allowed are {ALLOWED}")
+        raise invalid("position", _FORMS, text)
 
     def checkpoint_for(self, shard_id: str) -> Checkpoint:
-        """What a new lease of the shard says: nothing before this position is asked for."""
+        """The initial checkpoint of a shard's lease."""
         if self.shard_id is None:
             return Checkpoint(self.checkpoint)
         return Checkpoint(self.checkpoint, sub=-1) if self.shard_id == shard_id else HORIZON
 
     def start_ms(self, service_ms: float) -> int | None:
-        """The time that a start by time is kept at; ``service_ms`` is the service's clock."""
+        """The start time to store in the lease, given the service's current time."""
         return int(service_ms) if self.checkpoint == LATEST else self.at_ms
+
+
+def _checked_number(number: object) -> str:
+    if not (isinstance(number, str) and number.isascii() and number.isdigit()):
+        raise invalid("sequence number", "a string of decimal digits", number)
+    return number
 
 
 def _epoch_ms(text: str, whole: str) -> int:
@@ -84,7 +125,7 @@ def _epoch_ms(text: str, whole: str) -> int:
     try:
         moment = datetime.fromisoformat(text)
     except ValueError as error:
-        raise SettingsError(f"position {whole!r}: allowed are {ALLOWED}") from error
+        raise invalid("position", _FORMS, whole) from error
     if moment.tzinfo is None:
-        raise SettingsError(f"position {whole!r}: the time needs an offset, e.g. +00:00")
+        raise invalid("position", "a time with a UTC offset such as Z or +00:00", whole)
     return int(moment.timestamp() * 1000)

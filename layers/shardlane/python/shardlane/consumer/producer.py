@@ -1,7 +1,7 @@
-"""Writes to a stream with PutRecords: in full requests, and in the order of each key.
+"""Writes to a stream with PutRecords, keeping the order of each partition key.
 
-PutRecords takes and refuses its entries one by one, and promises no order among them. So of each
-key one record is on its way at a time, and the next one follows when it is acknowledged.
+PutRecords accepts or rejects each entry separately and does not guarantee their order. The producer
+therefore has only one record per key in flight, and sends the next when it is acknowledged.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from heapq import heapify, heappop, heappush
 from random import Random
 from typing import Any
 
+from shardlane.backoff import Backoff
 from shardlane.consumer.control_plane import stream_request
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable, Refusal, meaning_of
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
-from shardlane.errors import BadRecord, SettingsError
-from shardlane.policy import Backoff
+from shardlane.errors import BadRecord
+from shardlane.validation import check_integer, check_number, invalid
 
 MIB = 1024 * 1024
-MOST_ENTRIES, MOST_BYTES = 500, 10 * MIB
+MAX_ENTRIES, MAX_BYTES = 500, 10 * MIB
 """Of one request (PutRecords, API Reference)."""
-MOST_KEY_CHARACTERS = 256
+MAX_KEY_CHARACTERS = 256
 
 NO_ANSWER = "NoAnswer"
 BEHIND_UNSENT = "BehindUnsent"
@@ -35,13 +36,12 @@ _CURABLE = (Refusal.THROTTLED, Refusal.PASSING, Refusal.IN_USE)
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """A record to send. Without a key it gets a random one, so that such records spread evenly
-    over the shards and have no order."""
+    """A record to send. A record without a key gets a random one, and so has no order."""
 
     data: bytes
     key: str | None = None
     explicit_hash_key: str | None = None
-    """Decimal, 0 to 2^128 − 1: chooses the shard instead of the key."""
+    """A decimal number from 0 to 2^128 − 1 that selects the shard instead of the key's hash."""
 
     def __repr__(self) -> str:
         """Neither data nor key: a traceback must not leak them."""
@@ -50,7 +50,7 @@ class Outgoing:
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """The stream has it."""
+    """Where Kinesis stored a record."""
 
     shard_id: str
     sequence_number: str
@@ -58,26 +58,26 @@ class Acknowledged:
 
 @dataclass(frozen=True, slots=True)
 class Unsent:
-    """A record that was given up on."""
+    """A record that Kinesis did not acknowledge."""
 
     index: int
-    """Its place among the records of the call."""
+    """Its index in the records passed to ``send``."""
     attempts: int
-    """0 if it was never tried, because an earlier record of its key was given up on."""
+    """0 if it was never sent because an earlier record with the same key failed."""
     code: str
-    """The service's, e.g. ``ProvisionedThroughputExceededException``; ``NoAnswer``: the stream may
-    have it all the same; ``BehindUnsent``: it would have overtaken one that was given up on."""
+    """The Kinesis error code, ``NoAnswer`` (no response; the record may have been stored), or
+    ``BehindUnsent`` (an earlier record with the same key failed)."""
     message: str
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What became of the records of one ``send``; places are those of the call."""
+    """The result of one ``send``. Records are identified by their index in that call."""
 
     acknowledged: Mapping[int, Acknowledged]
     unsent: tuple[Unsent, ...]
     retries: int
-    """Entries that were sent once more."""
+    """How many times records were resent."""
 
     @property
     def is_complete(self) -> bool:
@@ -89,42 +89,57 @@ class _Entry:
 
     __slots__ = ("failures", "index", "request", "size_bytes")
 
-    def __init__(self, index: int, outgoing: Outgoing, most_bytes: int) -> None:
+    def __init__(self, index: int, outgoing: Outgoing, max_bytes: int) -> None:
         """Raises ``BadRecord`` for what no stream takes; it names the place, never data or key."""
         key = uuid.uuid4().hex if outgoing.key is None else outgoing.key
         hash_key = outgoing.explicit_hash_key
         self.index, self.failures = index, 0
         self.request: dict[str, Any] = {"Data": outgoing.data, "PartitionKey": key}
-        if not 1 <= len(key) <= MOST_KEY_CHARACTERS:
+        if not 1 <= len(key) <= MAX_KEY_CHARACTERS:
             raise BadRecord(
-                f"record {index}: its partition key has {len(key)} characters; allowed are 1 to "
-                f"{MOST_KEY_CHARACTERS}"
+                f"record {index}: the partition key must have 1 to {MAX_KEY_CHARACTERS} "
+                f"characters, got {len(key)}"
             )
         try:
             self.size_bytes = len(outgoing.data) + len(key.encode())
         except UnicodeEncodeError as error:
-            raise BadRecord(f"record {index}: its partition key is not Unicode text") from error
-        if self.size_bytes > most_bytes:
+            raise BadRecord(f"record {index}: the partition key is not valid Unicode") from error
+        if self.size_bytes > max_bytes:
             raise BadRecord(
-                f"record {index}: data and key have {self.size_bytes} bytes; allowed are "
-                f"{most_bytes} (max_record_bytes)"
+                f"record {index}: data and key must total at most {max_bytes} bytes "
+                f"(max_record_bytes), got {self.size_bytes}"
             )
         if hash_key is not None:
             if not (hash_key.isascii() and hash_key.isdigit() and int(hash_key) < 2**128):
                 raise BadRecord(
-                    f"record {index}: explicit_hash_key={hash_key!r}; allowed are the decimal "
-                    "digits of 0 to 2^128 − 1"
+                    f"record {index}: explicit_hash_key must be a decimal string from 0 to "
+                    f"2^128 − 1, got {hash_key!r}"
                 )
             self.request["ExplicitHashKey"] = hash_key
 
 
 class Producer:
-    """Keeps the order of each key, also through retries, within a ``send``; between two of them
-    the caller keeps it, by waiting for the first.
+    """Sends records in batches, retries failed entries, and keeps the order of each key.
 
-    Only the entries that failed are sent again. What was given up on is reported, with all that
-    follows of its key: so sending those again, in this order, breaks no order. A request without an
-    answer may have arrived: a record may be in the stream twice.
+    Order holds within one ``send``; await it before starting the next. If a record fails
+    permanently, later records with its key are reported as unsent too, so you can resend them in
+    order. A request that gets no response is retried, which can store a record twice.
+
+    Args:
+        stream: Stream name or ARN.
+        kinesis: A connection, which the caller closes. By default the producer opens its own.
+        attempts: Attempts per record, from 1 to 1,000.
+        backoff: Delay between attempts, with full jitter.
+        requests: Concurrent PutRecords requests, from 1 to 64. Order per key still holds.
+        ordered: False sends the records of a key together, which is faster but loses their order.
+        max_record_bytes: The stream's maximum size of data plus key, up to 10 MiB.
+        random: Source of the jitter.
+
+    Raises:
+        SettingsError: A setting is out of range.
+
+    Example:
+        ``report = await Producer("orders").send([Outgoing(b"paid", key="order-17")])``
     """
 
     def __init__(
@@ -133,63 +148,61 @@ class Producer:
         *,
         kinesis: KinesisPort | None = None,
         attempts: int = 10,
+        backoff: Backoff = _BACKOFF,
+        requests: int = 1,
+        ordered: bool = True,
         max_record_bytes: int = MIB,
         random: Random | None = None,
     ) -> None:
-        """``stream``: name or ARN. ``kinesis``: the port to the service, which the caller closes;
-        default boto3 as the environment configures it. ``max_record_bytes``: what the stream takes,
-        data and key. Raises ``SettingsError``."""
         if not stream:
-            raise SettingsError("a producer needs the name or the ARN of a stream")
-        for name, value, most in (
-            ("attempts", attempts, 1_000),
-            ("max_record_bytes", max_record_bytes, MOST_BYTES),
-        ):
-            if not 1 <= value <= most:
-                raise SettingsError(f"{name}={value!r}: allowed are 1 to {most}")
+            raise invalid("stream", "a stream name or ARN", stream)
+        if not isinstance(backoff, Backoff):
+            raise invalid("backoff", "a Backoff", backoff)
+        check_integer("attempts", attempts, 1, 1_000)
+        check_number("max_record_bytes", max_record_bytes, 1, MAX_BYTES)
+        self.requests = check_integer("requests", requests, 1, 64)
+        self._backoff = backoff
+        self._ordered = ordered
         self._stream = stream_request(stream)
         self._kinesis = kinesis if kinesis is not None else Boto3Kinesis()
         self._closes = kinesis is None
         self._attempts = attempts
-        self._most_bytes = max_record_bytes
+        self._max_bytes = max_record_bytes
         self._random = random if random is not None else Random()
 
     async def send(self, records: Iterable[Outgoing]) -> Report:
-        """Returns once each is acknowledged or given up on. Raises ``BadRecord``, before anything
-        is sent, if one of them is no record that a stream takes."""
-        by_key: dict[str, deque[_Entry]] = {}
-        for index, each in enumerate(records):
-            entry = _Entry(index, each, self._most_bytes)
-            by_key.setdefault(entry.request["PartitionKey"], deque()).append(entry)
-        # When a key's first record may go, its place, and the key's records.
-        waiting = [(0.0, queue[0].index, queue) for queue in by_key.values()]
-        heapify(waiting)
-        acknowledged: dict[int, Acknowledged] = {}
-        unsent: list[Unsent] = []
-        retries, clock_s = 0, asyncio.get_running_loop().time
-        while waiting:
-            await asyncio.sleep(max(0.0, waiting[0][0] - clock_s()))
-            batch = _next_request(waiting, clock_s())
-            retries += sum(queue[0].failures > 0 for queue in batch)
-            answers = await self._put([queue[0].request for queue in batch])
-            draw = self._random.random()  # one for all: what failed together goes together again
-            for queue, answer in zip(batch, answers, strict=True):
-                entry, due_s = queue[0], 0.0
-                if isinstance(answer, Acknowledged):
-                    acknowledged[entry.index] = answer
-                    queue.popleft()
+        """Returns when every record has been acknowledged or has failed permanently.
+
+        Raises:
+            BadRecord: A record is invalid. Nothing has been sent.
+        """
+        entries = (_Entry(index, each, self._max_bytes) for index, each in enumerate(records))
+        outbox = _Outbox(entries, self._attempts, self._backoff, ordered=self._ordered)
+        clock_s = asyncio.get_running_loop().time
+        in_flight: dict[asyncio.Task[list[Acknowledged | _Failure]], list[_Queue]] = {}
+        try:
+            while outbox.due_s is not None or in_flight:
+                due_s = outbox.due_s if len(in_flight) < self.requests else None
+                wait_s = None if due_s is None else max(0.0, due_s - clock_s())
+                if in_flight and wait_s != 0:
+                    await asyncio.wait(in_flight, timeout=wait_s, return_when="FIRST_COMPLETED")
                 else:
-                    code, message, is_curable = answer
-                    entry.failures += 1
-                    due_s = clock_s() + _BACKOFF.wait_ms(entry.failures, draw) / 1000
-                    if not is_curable or entry.failures >= self._attempts:
-                        unsent += _given_up(queue, code, message)
-                if queue:
-                    heappush(waiting, (due_s, queue[0].index, queue))
-        return Report(acknowledged, tuple(sorted(unsent, key=lambda each: each.index)), retries)
+                    await asyncio.sleep(wait_s or 0)
+                done = [task for task in in_flight if task.done()]
+                for task in done:
+                    draw = self._random.random()  # Entries that failed together retry together.
+                    outbox.settle(in_flight.pop(task), task.result(), clock_s(), draw)
+                if not done:
+                    batch = outbox.next_request(clock_s())
+                    in_flight[asyncio.create_task(self._put([x[0].request for x in batch]))] = batch
+        finally:
+            for task in in_flight:
+                task.cancel()
+            await asyncio.gather(*in_flight, return_exceptions=True)
+        return outbox.report()
 
     async def close(self) -> None:
-        """Frees connections and threads, if no port was given."""
+        """Releases the producer's own connection."""
         if self._closes:
             await self._kinesis.close()
 
@@ -212,22 +225,66 @@ class Producer:
 
 _Failure = tuple[str, str, bool]
 """Code, message, and whether another attempt may help."""
+_Queue = deque[_Entry]
+"""Records that must be sent one after another."""
 
 
-def _next_request(
-    waiting: list[tuple[float, int, deque[_Entry]]], now_s: float
-) -> list[deque[_Entry]]:
-    """The keys whose first records go now: those that are due, as many as fit."""
-    batch: list[deque[_Entry]] = []
-    room_bytes = MOST_BYTES
-    while waiting and len(batch) < MOST_ENTRIES:
-        due_s, _, queue = waiting[0]
-        room_bytes -= queue[0].size_bytes
-        if batch and (due_s > now_s or room_bytes < 0):
-            break
-        batch.append(queue)
-        heappop(waiting)
-    return batch
+class _Outbox:
+    """The state of one ``send``. A queue is either waiting or in exactly one request."""
+
+    def __init__(
+        self, entries: Iterable[_Entry], attempts: int, backoff: Backoff, *, ordered: bool
+    ) -> None:
+        queues: dict[str | int, _Queue] = {}
+        for entry in entries:
+            name = entry.request["PartitionKey"] if ordered else entry.index
+            queues.setdefault(name, deque()).append(entry)
+        self._waiting = [(0.0, queue[0].index, queue) for queue in queues.values()]
+        """A heap ordered by when each queue's first record is due, then by its index."""
+        heapify(self._waiting)
+        self._attempts, self._backoff = attempts, backoff
+        self._acknowledged: dict[int, Acknowledged] = {}
+        self._unsent: list[Unsent] = []
+        self._retries = 0
+
+    @property
+    def due_s(self) -> float | None:
+        return self._waiting[0][0] if self._waiting else None
+
+    def next_request(self, now_s: float) -> list[_Queue]:
+        """Takes the first waiting queue, and as many others as are due and fit."""
+        batch: list[_Queue] = []
+        room_bytes = MAX_BYTES
+        while self._waiting and len(batch) < MAX_ENTRIES:
+            due_s, _, queue = self._waiting[0]
+            room_bytes -= queue[0].size_bytes
+            if batch and (due_s > now_s or room_bytes < 0):
+                break
+            self._retries += queue[0].failures > 0
+            batch.append(queue)
+            heappop(self._waiting)
+        return batch
+
+    def settle(
+        self, batch: list[_Queue], results: list[Acknowledged | _Failure], now_s: float, draw: float
+    ) -> None:
+        for queue, result in zip(batch, results, strict=True):
+            entry, due_s = queue[0], 0.0
+            if isinstance(result, Acknowledged):
+                self._acknowledged[entry.index] = result
+                queue.popleft()
+            else:
+                code, message, is_curable = result
+                entry.failures += 1
+                due_s = now_s + self._backoff.wait_ms(entry.failures, draw) / 1000
+                if not is_curable or entry.failures >= self._attempts:
+                    self._unsent += _given_up(queue, code, message)
+            if queue:
+                heappush(self._waiting, (due_s, queue[0].index, queue))
+
+    def report(self) -> Report:
+        unsent = tuple(sorted(self._unsent, key=lambda each: each.index))
+        return Report(self._acknowledged, unsent, self._retries)
 
 
 def _given_up(queue: deque[_Entry], code: str, message: str) -> list[Unsent]:

@@ -69,6 +69,9 @@ class StartingPosition:
             return StartingPosition(AT_TIMESTAMP, at_ms=lease.start_ms)
         return StartingPosition.horizon()
 
+    def __str__(self) -> str:
+        return f"{self.kind} {self.number or self.at_ms or ''}".rstrip()
+
     def request(self, kind: str, number: str) -> dict[str, str | float]:
         """Under the names that an operation has for the type and the sequence number."""
         request: dict[str, str | float] = {kind: self.kind}
@@ -95,8 +98,11 @@ class ShardSink(Protocol):
     def offer(self, records: Sequence[Mapping[str, Any]], behind_ms: int) -> int:
         """Accepts the records of a response, advances ``position``, and returns their size."""
 
-    def got_nothing(self) -> None:
-        """Releases the room that was reserved for a read that failed."""
+    def read_failed(self, reason: str) -> None:
+        """Notes why a read failed, and releases the room that was reserved for it."""
+
+    def next_read_planned(self, due_s: float) -> None:
+        """Notes that the reader deliberately pauses until this time after a successful read."""
 
     def refused_position(self, refusal: KinesisRefused) -> None:
         """Reacts to Kinesis rejecting ``position`` as invalid."""
@@ -112,6 +118,7 @@ errors that a retry cannot fix."""
 
 def refused(shard: ShardSink, refusal: KinesisRefused) -> ShardMissing | None:
     """What every reader does about a refusal, but for waiting. Raises what that will not cure."""
+    shard.read_failed(str(refusal))
     meaning = meaning_of(refusal)
     if meaning is Refusal.DENIED:
         raise refusal

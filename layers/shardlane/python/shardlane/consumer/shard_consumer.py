@@ -18,7 +18,6 @@ from shardlane.consumer.channel import Channel, Reading, ServiceRecord
 from shardlane.consumer.errors import KinesisRefused
 from shardlane.consumer.leases import (
     ENDED,
-    RENEWAL,
     Answer,
     Change,
     Checkpoint,
@@ -28,14 +27,17 @@ from shardlane.consumer.leases import (
 )
 from shardlane.consumer.lineage import Shard
 from shardlane.consumer.reader import Read, ShardMissing, StartingPosition
+from shardlane.consumer.retention import GapDetector
 from shardlane.consumer.shard_sync import ShardSync
+from shardlane.consumer.stall import StallGuard
 from shardlane.consumer.stats import Counters, ShardStats
 from shardlane.consumer.threads import Signal, loop_caller
 
 _log = logging.getLogger(__name__)
 
-LOUD_AFTER_S = 30.0
-"""A shard that waits for its unsettled records says so after this time, and again each time."""
+_CAUGHT_UP_STEP_MS = 60_000
+"""A renewal updates the lease's ``caught_up_ms`` once it is this far out of date."""
+_RECHECK_ROOM_S = 30.0
 _REPEAT_S = 0.2
 """An unknown write is repeated after a random part of this."""
 _LOOK_AGAIN_S = 1.0
@@ -98,8 +100,10 @@ class ShardConsumer:
         self._checkpoint_s = self.held.renewed_s
         """When a checkpoint was written last; the owner before may have written one just then."""
         self._confirmations: list[tuple[float, asyncio.Future[None]]] = []
-        self._answered_s = self._clock_s()
-        """When the last answer came; before the first one, when reading began."""
+        self._stall = StallGuard(self._clock_s())
+        self._waiting_for: Callable[[], str] | None = None
+        """Describes what the reader is waiting for, unless that is Kinesis."""
+        self._gaps = GapDetector(self.held.lease)
         self._behind_ms = 0
         self.reading = self._new_reading()
 
@@ -116,7 +120,8 @@ class ShardConsumer:
                 self._notice_failure()
                 now_s = self._clock_s()
                 if self.reading.lost or now_s >= self.held.deadline_s:
-                    return self._lost("its deadline has passed")
+                    return self._lost("it was not renewed in time")
+                self._warn_if_stalled(now_s)
                 change = self._next_change(now_s)
                 if change is None:
                     await self._for_writer.wait(self._wake_s())
@@ -154,33 +159,39 @@ class ShardConsumer:
         """Reads to the end of the shard, waits until all of it is settled, and makes sure that
         its children have leases: only then may SHARD_END be written."""
         reading, children = self.reading, tuple[Shard, ...]()
+        self._waiting_for = lambda: "waiting for the parking table"
         await self.learn_parked_keys()  # an earlier owner may have parked some
+        self._waiting_for = None
         while isinstance(end := await self.read_shard(self), ShardMissing):
             if await self.sync.is_gone(self.shard_id):
-                _log.warning("%s is gone: %s", self.shard_id, end.why)
+                self._report_gap(f"the shard expired before it was finished ({end.why})")
                 break
             await asyncio.sleep(_LOOK_AGAIN_S)
         else:
             children = end.children
         self.channel.end(reading)
+        self._waiting_for = lambda: f"the shard has ended, but its children wait: {self._backlog()}"
         while not self.channel.has_ended(reading):
             await self._for_reader.wait()
+        self._waiting_for = lambda: "creating the leases of its child shards"
         self._children = await self.sync.with_leases(self.held.lease, children)
 
     async def room(self, expected_bytes: int = 0) -> None:
         """Waits, for as long as it takes, until more may be read, which may bring so much."""
-        loud_s = self._clock_s() + LOUD_AFTER_S
         while not self.channel.has_room(self.reading, expected_bytes):
-            await self._for_reader.wait(loud_s)
-            if self._clock_s() >= loud_s:
-                loud_s = self._clock_s() + LOUD_AFTER_S
-                self._say_why_it_waits()
+            self._waiting_for = self._back_pressure
+            await self._for_reader.wait(self._clock_s() + _RECHECK_ROOM_S)
+        self._waiting_for = None
 
     def offer(self, records: Sequence[ServiceRecord], behind_ms: int) -> int:
         """Takes over what an answer brought; reading goes on after it from now on. Returns how
         many bytes it was."""
         size_bytes = sum([len(each["Data"]) for each in records])
-        self._answered_s, self._behind_ms = self._clock_s(), behind_ms
+        self._stall.read_succeeded(self._clock_s())
+        self._behind_ms = behind_ms
+        now_ms = self.sync.caller.kinesis.service_ms()
+        if self._gaps.found_gap(records, behind_ms, now_ms, self.sync.stream.retention_ms):
+            self._report_gap(f"the position ({self.position}) is older than the retention period")
         self.counters.reads += 1
         self.counters.bytes_read += size_bytes
         self.channel.offer(self.reading, records, size_bytes)
@@ -189,8 +200,11 @@ class ShardConsumer:
             self.position = StartingPosition.after(records[-1]["SequenceNumber"])
         return size_bytes
 
-    def got_nothing(self) -> None:
-        """A read failed: what it might have brought needs no room."""
+    def next_read_planned(self, due_s: float) -> None:
+        self._stall.next_read_planned(due_s)
+
+    def read_failed(self, reason: str) -> None:
+        self._stall.error = reason
         self.channel.offer(self.reading, (), 0)
 
     def refused_position(self, refusal: KinesisRefused) -> None:
@@ -202,14 +216,8 @@ class ShardConsumer:
             _log.warning("%s: cannot start yet: %s", self.shard_id, refusal)
             return
         # Older than what is left, or never there: read what there is, and never skip to LATEST.
-        self.counters.gaps += 1
-        _log.error(
-            "%s: nothing to be found at %s (%s); going on at the oldest record. Records may have "
-            "been lost to retention, or the stream is not the one of the checkpoint",
-            self.shard_id,
-            self.position,
-            refusal,
-        )
+        self._report_gap(f"Kinesis rejected the position {self.position} ({refusal})")
+        self._gaps.restart()
         self.position = StartingPosition.horizon()
         self.reading.skip_through = None
 
@@ -245,16 +253,6 @@ class ShardConsumer:
     def _stop_reading(self) -> None:
         if self._reader is not None:
             self._reader.cancel()
-
-    def _say_why_it_waits(self) -> None:
-        reading = self.reading
-        if self.channel.is_full(reading):
-            _log.warning(
-                "%s: the reader waits: %d records are not settled, the oldest is %s",
-                self.shard_id,
-                reading.unsettled,
-                "none" if reading.oldest is None else reading.oldest.sequence_number,
-            )
 
     def _notice_failure(self) -> None:
         """A reader that has failed for good: what has started is finished, and the lease is given
@@ -293,8 +291,16 @@ class ShardConsumer:
         if not asked and now_s < self.held.due_s(moved=checkpoint is not None):
             return None
         if checkpoint is None or now_s < self._checkpoint_s + self._timings.checkpoint_s:
-            return RENEWAL
+            return Change(caught_up_ms=None if checkpoint else self._caught_up_ms())
         return Change(checkpoint=checkpoint)
+
+    def _caught_up_ms(self) -> int | None:
+        """A newer time to store, if the lease's checkpoint covers everything that was read."""
+        lease, read_ms = self.held.lease, self._gaps.read_through_ms
+        if read_ms is None or read_ms < (lease.caught_up_ms or 0) + _CAUGHT_UP_STEP_MS:
+            return None
+        is_covered = self._gaps.last_number in (None, lease.checkpoint.value)
+        return int(read_ms) if is_covered and not self.reading.unsettled else None
 
     def _moved_to(self) -> Checkpoint | None:
         """The watermark, if the lease does not say it yet; else the channel tells when it moves."""
@@ -303,6 +309,7 @@ class ShardConsumer:
 
     def _wake_s(self) -> float:
         times = [self.held.deadline_s, self.held.due_s(moved=self._moved_to() is not None)]
+        times.append(self._stall.warning_due_s)
         if self._drain_until_s is not None:
             times.append(self._drain_until_s)
         return max(min(times), self._not_before_s) + TIMER_SLACK_S
@@ -328,7 +335,7 @@ class ShardConsumer:
             if self._seek is not None and change is self._seek.change:
                 self._reopen(self._seek)
         if held.lease.checkpoint_owner == held.me and self._drain_until_s is None:
-            _log.info("%s: asked for by %s", self.shard_id, held.lease.owner)
+            _log.info("%s: handing the lease over to %s", self.shard_id, held.lease.owner)
             self.counters.leases_handed_over += 1
             self.drain()
         return None
@@ -341,13 +348,15 @@ class ShardConsumer:
                     self.shard_id, held.lease.counter, held.me, change
                 )
         except TimeoutError:
-            return Unknown(f"no answer within {answer_s:g} s")
+            return Unknown(f"no response within {answer_s:g} s")
 
     def _reopen(self, seek: _Seek) -> None:
         """After the new position is written: what the old reading still settles moves nothing."""
         self._stop_reading()
         self.channel.close(self.reading)
         self._children = None  # the end that was reached is to be reached again
+        self._gaps = GapDetector(self.held.lease)
+        self._gaps.restart()
         self.position = StartingPosition.of(self.held.lease)
         self.reading = self._new_reading()
         if self._drain_until_s is None:
@@ -387,8 +396,8 @@ class ShardConsumer:
     def _say_what_still_runs(self) -> None:
         if self.reading.running:
             _log.warning(
-                "%s: the lease is given up while %d records are still being handled: its next "
-                "owner handles them again",
+                "%s: released the lease while %d records were still being handled; the next "
+                "owner will handle them again",
                 self.shard_id,
                 self.reading.running,
             )
@@ -404,11 +413,39 @@ class ShardConsumer:
 
     # --- how it is doing --------------------------------------------------------------------
 
+    def _report_gap(self, cause: str) -> None:
+        self.counters.gaps += 1
+        _log.error(
+            "%s: records may have been lost: %s; continuing with the oldest available record",
+            self.shard_id,
+            cause,
+        )
+
+    def _warn_if_stalled(self, now_s: float) -> None:
+        if self._stall.take_warning(now_s) and (reason := self._stall_reason(now_s)):
+            idle_s = now_s - self._stall.read_s
+            _log.warning("%s: no successful read for %.0f s: %s", self.shard_id, idle_s, reason)
+
+    def _stall_reason(self, now_s: float) -> str | None:
+        if self._drain_until_s is not None or not self._stall.is_stalled(now_s):
+            return None
+        if self._waiting_for is not None:
+            return self._waiting_for()
+        return self._stall.error or "waiting for a response from Kinesis"
+
+    def _back_pressure(self) -> str:
+        return f"back-pressure: {self._backlog()}"
+
+    def _backlog(self) -> str:
+        oldest = self.reading.oldest
+        first = "" if oldest is None else f", starting at {oldest.sequence_number}"
+        return f"{self.reading.unsettled} unsettled records{first}"
+
     def stats(self, now_s: float, wall_ms: float, patience_s: float) -> ShardStats:
         """``patience_s``: an answer older than this counts as lag, for no read succeeds then."""
         reading, held = self.reading, self.held
         oldest, checkpoint = reading.oldest, held.lease.checkpoint
-        unanswered_s = now_s - self._answered_s
+        unanswered_s = now_s - self._stall.read_s
         read_lag_ms = self._behind_ms + (unanswered_s * 1000 if unanswered_s > patience_s else 0.0)
         is_behind = reading.unsettled > 0 or reading.mark not in (None, checkpoint.place)
         return ShardStats(
@@ -423,4 +460,5 @@ class ShardConsumer:
             checkpoint=checkpoint.value,
             checkpoint_age_ms=(now_s - self._checkpoint_s) * 1000 if is_behind else 0.0,
             renewed_ms=(now_s - held.renewed_s) * 1000,
+            stall_reason=self._stall_reason(now_s),
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shardlane.consumer.control_plane import PatientCaller, identified, list_shards
 from shardlane.consumer.errors import (
@@ -17,6 +17,7 @@ from shardlane.consumer.errors import (
 )
 from shardlane.consumer.leases import (
     AT_TIMESTAMP,
+    ENDED,
     HORIZON,
     LATEST,
     Checkpoint,
@@ -29,7 +30,7 @@ from shardlane.consumer.leases import (
     StreamIdentity,
     Unknown,
 )
-from shardlane.consumer.lineage import Shard, deletable, without_lease
+from shardlane.consumer.lineage import Shard, deletable, finished_ancestors, without_lease
 from shardlane.consumer.position import Position
 from shardlane.consumer.threads import Signal
 
@@ -68,6 +69,7 @@ class ShardSync:
         self._clock_s = asyncio.get_running_loop().time
         self._hurry = Signal()
         self._listing: Listing | None = None
+        self._warned_of_routing = False
 
     async def run(self) -> None:
         """Audits for ever. Raises ``StreamRecreated`` or ``StreamNotFound``."""
@@ -83,6 +85,10 @@ class ShardSync:
     def hurry(self) -> None:
         """Somebody saw what the listing does not explain."""
         self._hurry.set()
+
+    def is_of_another_stream(self, row: Lease) -> bool:
+        """Whether the lease belongs to a different stream that has the same name."""
+        return row.stream_created_ms not in (None, self.stream.created_ms)
 
     def listed_for(self, row: Lease) -> Collection[str] | None:
         """The listed shards, if the listing is newer than the row's shard; else None."""
@@ -142,6 +148,14 @@ class ShardSync:
         stream = await identified(self.caller, self.stream.arn)
         if stream.created_ms != self.stream.created_ms:
             raise StreamRecreated(f"{self.stream.name} was deleted and created again")
+        self.stream = stream  # Its retention period may have changed.
+        if not (stream.routes_by_key or self._warned_of_routing):
+            self._warned_of_routing = True
+            _log.warning(
+                "%s uses RecordDistributionStrategy AUTO: Kinesis spreads the records of a "
+                "partition key across shards, so they are not handled in order",
+                stream.name,
+            )
 
     async def _list(self) -> dict[str, Shard]:
         sent_s = self._clock_s()
@@ -149,7 +163,7 @@ class ShardSync:
             shards = await list_shards(self.caller, self.stream.arn)
         except KinesisRefused as refusal:
             if meaning_of(refusal) is Refusal.NOT_FOUND:
-                raise StreamNotFound(f"{self.stream.name} is gone") from refusal
+                raise StreamNotFound(f"{self.stream.name} no longer exists") from refusal
             raise
         self._listing = Listing({each.shard_id: each for each in shards}, sent_s)
         return self._listing.shards
@@ -166,6 +180,7 @@ class ShardSync:
             hash_range=shard.hash_range,
             stream_created_ms=self.stream.created_ms,
             start_ms=start_ms,
+            caught_up_ms=max(int(self.caller.kinesis.service_ms()), start_ms or 0),
         )
 
     async def _replace_stale(self, rows: dict[str, Lease], shards: dict[str, Shard]) -> bool:
@@ -174,13 +189,12 @@ class ShardSync:
         One by one, so that after a crash the rest still tells that the stream is another: its
         shards start at the horizon, wherever new ones would.
         """
-        created_ms = self.stream.created_ms
         for row in list(rows.values()):
-            if row.stream_created_ms in (None, created_ms):
+            if not self.is_of_another_stream(row):
                 continue
             _log.error(
-                "%s: its lease (at %s) is of an earlier stream named %s; starting it anew at the "
-                "horizon",
+                "%s: the lease (checkpoint %s) belongs to an earlier stream named %s; restarting "
+                "the shard at TRIM_HORIZON",
                 row.shard_id,
                 row.checkpoint.value,
                 self.stream.name,
@@ -201,11 +215,20 @@ class ShardSync:
         there before."""
         created: set[str] = set()
         start, start_ms = self._start_of_new(rows)
+        finished = finished_ancestors(shards, rows)
         for shard in without_lease(shards, rows):
-            was_read = any(parent in rows and parent not in created for parent in shard.parents)
-            if was_deleted := self.ages.known_since_s(shard.shard_id) is not None:
-                _log.error("%s: someone deleted its lease; starting at the horizon", shard.shard_id)
-            if was_read or was_deleted:
+            was_read = any(
+                parent in finished or (parent in rows and parent not in created)
+                for parent in shard.parents
+            )
+            if shard.shard_id in finished:
+                # Stored, because seeking its children back would erase the evidence.
+                children = (x.shard_id for x in shards.values() if shard.shard_id in x.parents)
+                lease = replace(self._lease(shard, ENDED), children=frozenset(children))
+            elif self.ages.known_since_s(shard.shard_id) is not None:
+                _log.error("%s: the lease was deleted; restarting at TRIM_HORIZON", shard.shard_id)
+                lease = self._lease(shard)
+            elif was_read:
                 lease = self._lease(shard)
             else:
                 lease = self._lease(shard, start.checkpoint_for(shard.shard_id), start_ms)

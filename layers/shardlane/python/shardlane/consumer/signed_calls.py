@@ -21,7 +21,8 @@ class SignedCalls:
 
         self._meta = client.meta
         self._service = client.meta.service_model
-        self._url = client.meta.endpoint_url.rstrip("/") + "/"
+        self._client = client
+        self._urls: dict[tuple[str, str | None], str] = {}
         self._http = client._endpoint.http_session
         self._credentials = client._get_credentials()
         self._read = read
@@ -34,7 +35,8 @@ class SignedCalls:
     def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
         """As botocore's method for ``operation`` (``GetRecords``), once. Raises what that raises,
         ``OSError`` and ``ValueError``."""
-        prepared = self._signed(operation, json.dumps(request).encode())
+        url = self._url(operation, request.get("StreamARN"))
+        prepared = self._signed(operation, url, json.dumps(request).encode())
         prepared.stream_output = True  # or botocore reads in pieces of 64 KiB, at twice the cost
         answer = self._answer_of_stand_in(operation, prepared) or self._http.send(prepared)
         body = _whole(answer.raw)
@@ -42,10 +44,21 @@ class SignedCalls:
             raise self._refusal(operation, answer, body)
         told = self._read(body)
         if not isinstance(told, dict):
-            raise ValueError(f"this is no answer of {operation}: {body[:80]!r}")
+            raise ValueError(f"invalid {operation} response: {body[:80]!r}")
         return {**told, "ResponseMetadata": metadata(answer.headers)}
 
-    def _signed(self, operation: str, body: bytes) -> Any:
+    def _url(self, operation: str, stream_arn: str | None) -> str:
+        """Kinesis has a separate endpoint for each account, which the stream ARN selects."""
+        url = self._urls.get((operation, stream_arn))
+        if url is None:
+            endpoint: str = self._meta.endpoint_url
+            if stream_arn is not None:
+                model, request = self._service.operation_model(operation), {"StreamARN": stream_arn}
+                endpoint = self._client._resolve_endpoint_ruleset(model, request, {})[0]
+            url = self._urls[operation, stream_arn] = endpoint.rstrip("/") + "/"
+        return url
+
+    def _signed(self, operation: str, url: str, body: bytes) -> Any:
         from botocore.auth import SigV4Auth
         from botocore.awsrequest import AWSRequest
         from botocore.exceptions import NoCredentialsError
@@ -54,7 +67,7 @@ class SignedCalls:
             raise NoCredentialsError
         target = f"{self._service.metadata['targetPrefix']}.{operation}"
         headers = {**self._headers, "X-Amz-Target": target}
-        request = AWSRequest("POST", self._url, data=body, headers=headers)
+        request = AWSRequest("POST", url, data=body, headers=headers)
         keys = self._credentials.get_frozen_credentials()
         SigV4Auth(keys, self._service.signing_name, self._meta.region_name).add_auth(request)
         return request.prepare()
@@ -72,7 +85,7 @@ class SignedCalls:
         told = {"status_code": answer.status_code, "headers": headers, "body": body}
         parsed = self._parser.parse(told, self._service.operation_model(operation).output_shape)
         if "Error" not in parsed:  # 204 and the like
-            return ValueError(f"this is no answer of {operation}: status {answer.status_code}")
+            return ValueError(f"invalid {operation} response: status {answer.status_code}")
         shape = self._service.shape_for_error_code(parsed["Error"].get("Code"))
         if shape is not None:  # what the error carries beside its message
             parsed.update(self._parser.parse(told, shape))
@@ -84,7 +97,7 @@ def _whole(answer: Any) -> bytes:
     try:
         return bytes(answer.read())
     except Exception as error:  # urllib3's, which are no OSError
-        raise OSError(f"the answer broke off: {error}") from error
+        raise OSError(f"the response was truncated: {error}") from error
 
 
 def metadata(headers: Mapping[str, str]) -> dict[str, Any]:
@@ -117,3 +130,8 @@ def by_boto3(client: Any) -> Call:
     from botocore import xform_name
 
     return lambda operation, request: getattr(client, xform_name(operation))(**request)
+
+
+def is_refresh_failure(error: Exception) -> bool:
+    """botocore raises a plain ``RuntimeError`` when refreshed credentials are still expired."""
+    return type(error) is RuntimeError

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from shardlane.consumer.control_plane import PatientCaller, registered_consumer
+from shardlane.consumer.control_plane import PatientCaller, RegisteredConsumer
 from shardlane.consumer.fan_out import FanOutReader, Floor, SubscriptionRules
 from shardlane.consumer.polling import READS_PER_S, Pace, Pacing, PollingReader
 from shardlane.consumer.reader import Read, Service
-from shardlane.errors import SettingsError
+from shardlane.validation import invalid
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Source:
-    """Made by ``polling`` or ``fan_out``."""
+    """How a subscription reads its shards. Create one with ``polling`` or ``fan_out``.
+
+    Example:
+        ``Subscription("orders", source=Source.fan_out("billing"))``
+    """
 
     consumer_name: str | None = None
     """The registered consumer; None reads by polling."""
@@ -23,37 +27,52 @@ class Source:
 
     @staticmethod
     def polling(interval_s: float = 0.2, *, reads_per_s: float = READS_PER_S) -> Source:
-        """GetRecords. All readers of a shard share 5 calls and 2 MiB a second: with several, give
-        each a share, as ``reads_per_s`` or by a longer ``interval_s``."""
+        """Reads with GetRecords. All polling consumers share 5 calls and 2 MiB/s per shard.
+
+        Args:
+            interval_s: Time between reads once the worker has caught up.
+            reads_per_s: Maximum calls per second and shard, at most 5. Lower it, or raise
+                ``interval_s``, if other applications poll the same stream.
+
+        Raises:
+            SettingsError: A value is out of range.
+        """
         return Source(pacing=Pacing(interval_s=interval_s, reads_per_s=reads_per_s))
 
     @staticmethod
     def fan_out(consumer_name: str) -> Source:
-        """SubscribeToShard with a registered consumer of that name, one per application: it is
-        registered if need be, and never deregistered."""
+        """Reads with enhanced fan-out (SubscribeToShard).
+
+        Args:
+            consumer_name: Name of the registered consumer, one per application. The worker
+                registers it if it does not exist, and never deregisters it.
+
+        Raises:
+            SettingsError: The name is empty.
+        """
         if not consumer_name:
-            raise SettingsError("fan_out needs the name of a registered consumer")
+            raise invalid("consumer_name", "the name of a registered consumer", consumer_name)
         return Source(consumer_name=consumer_name)
 
     @property
     def patience_s(self) -> float:
-        """Within this an answer is normal, and without one reading is in trouble."""
+        """Seconds without a response after which the wait counts as lag."""
         return self.rules.silence_s if self.consumer_name else max(5.0, 2 * self.pacing.interval_s)
 
     async def reader(
         self, service: Service, caller: PatientCaller, *, fresh_s: float, alone: bool
     ) -> Read:
-        """Finds, or registers, what reading needs. ``fresh_s`` and ``alone``: see
-        ``FanOutReader``. Raises ``StreamConsumerError``."""
+        """Returns the function that reads one shard. ``Subscription`` calls this method."""
         if self.consumer_name is None:
             paces: defaultdict[str, Pace] = defaultdict(lambda: Pace(self.pacing))
             return lambda shard: PollingReader(shard, service, paces[shard.shard_id]).read()
-        arn = await registered_consumer(caller, service.stream_arn, self.consumer_name)
+        consumer = RegisteredConsumer(caller, service.stream_arn, self.consumer_name)
+        await consumer.look_up()
         floors: defaultdict[str, Floor] = defaultdict(Floor)
         return lambda shard: FanOutReader(
             shard=shard,
             service=service,
-            consumer_arn=arn,
+            consumer=consumer,
             rules=self.rules,
             floor=floors[shard.shard_id],
             fresh_s=fresh_s,

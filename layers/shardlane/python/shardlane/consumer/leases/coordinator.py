@@ -120,8 +120,8 @@ class LeaseCoordinator:
         elif now_s >= self._loud_s:
             self._loud_s = now_s + _LOUD_AFTER_S
             _log.error(
-                "the lease table has not answered in time for %.0f s, and without it no shard can "
-                "be taken: %s (allowed are %g s, a quarter of ttl_s)",
+                "lease table requests have failed for %.0f s, so no lease can be taken: %s "
+                "(request timeout: %g s)",
                 now_s - self.worked_s,
                 silence.reason,
                 self._timings.answer_s,
@@ -131,6 +131,10 @@ class LeaseCoordinator:
         by_id = {row.shard_id: row for row in rows}
 
         def startable(row: Lease) -> bool:
+            family = (row, *(by_id[parent] for parent in row.parents if parent in by_id))
+            if any(map(self.sync.is_of_another_stream, family)):
+                self.sync.hurry()
+                return False
             listed = self.sync.listed_for(row)
             if listed is None and any(parent not in by_id for parent in row.parents):
                 self.sync.hurry()
@@ -157,12 +161,12 @@ class LeaseCoordinator:
             async with asyncio.timeout(self._timings.answer_s):
                 return await call
         except TimeoutError:
-            return Unknown(f"no answer within {self._timings.answer_s:g} s")
+            return Unknown(f"no response within {self._timings.answer_s:g} s")
 
     def _consume(self, held: HeldLease) -> None:
         shard_id = held.lease.shard_id
         self.counters.leases_taken += 1
-        _log.info("%s: taken, at %s", shard_id, held.lease.checkpoint.value)
+        _log.info("%s: lease taken at checkpoint %s", shard_id, held.lease.checkpoint.value)
         shard = self.shards[shard_id] = self.consumer_of(held=held)
         task = asyncio.create_task(shard.run())
         self._tasks[task] = shard

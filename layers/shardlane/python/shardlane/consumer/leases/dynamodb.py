@@ -21,11 +21,11 @@ from shardlane.consumer.leases.model import (
     StreamIdentity,
     Unknown,
 )
-from shardlane.consumer.signed_calls import Call, call_of
+from shardlane.consumer.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.threads import DaemonPool
 from shardlane.dynamodb import Item, plain, typed
-from shardlane.errors import SettingsError
 from shardlane.parking.stores import OwnerCheck
+from shardlane.validation import invalid
 
 _log = logging.getLogger(__name__)
 
@@ -43,6 +43,7 @@ _ATTRIBUTES = {
     "children": "childShardIds",
     "stream_created_ms": "slStreamCreated",
     "start_ms": "slStartMs",
+    "caught_up_ms": "slCaughtUpMs",
 }
 """The fields of a lease that are one attribute each; an item leaves out what is not set."""
 
@@ -107,18 +108,43 @@ class LeaseItems:
 ACTIVE_WITHIN_S = 120
 _THREADS = 128
 """As many requests may be under way: a table that is slow has to be asked all the same."""
-_NO_ANSWER = Unknown("what came is no answer of DynamoDB")
+_NO_ANSWER = Unknown("the response is not a valid DynamoDB response")
 """Something between here and there may answer."""
 
 
 class DynamoDBLeaseStore:
-    """One table for one stream's leases; or, with ``multi_stream``, for those of several."""
+    """Keeps leases and checkpoints in a DynamoDB table, in the KCL's format.
 
-    def __init__(self, table: str, *, multi_stream: bool = False, **options: Any) -> None:
-        """A table that is not there is made (on-demand capacity). ``options`` are those of
-        botocore's ``create_client`` (``region_name``, ``endpoint_url``, …), and ``profile``."""
+    Args:
+        table: Table name. Use one table per application.
+        multi_stream: Use the KCL's multi-stream format, in which several streams share the table.
+        create: Create the table with on-demand capacity if it does not exist. Pass False in
+            production, so that a misspelled name fails instead of starting without checkpoints.
+        direct: Bypass botocore's model parser, which saves CPU time. Pass False if tracing or
+            botocore event hooks must see every call.
+        **options: ``profile``, and arguments of botocore's ``create_client`` such as
+            ``region_name`` and ``endpoint_url``.
+
+    Raises:
+        SettingsError: ``table`` is empty.
+
+    Example:
+        ``Subscription("orders", leases=DynamoDBLeaseStore("billing-leases", create=False))``
+    """
+
+    def __init__(
+        self,
+        table: str,
+        *,
+        multi_stream: bool = False,
+        create: bool = True,
+        direct: bool = True,
+        **options: Any,
+    ) -> None:
         if not table:
-            raise SettingsError("a DynamoDBLeaseStore needs the name of a table")
+            raise invalid("table", "the name of a DynamoDB table", table)
+        self._create = create
+        self._direct = direct
         self._table = table
         self._multi_stream = multi_stream
         self._options = options
@@ -170,14 +196,18 @@ class DynamoDBLeaseStore:
             raise LeaseTableError(f"the lease table {self._table} cannot be used: {error}") from (
                 error
             )
-        return call_of(client)
+        return call_of(client) if self._direct else by_boto3(client)
 
     def _make_sure_of_table(self, client: Any) -> None:
         try:
             told = client.describe_table(TableName=self._table)
             if told["Table"]["TableStatus"] == "ACTIVE":
                 return
-        except client.exceptions.ResourceNotFoundException:
+        except client.exceptions.ResourceNotFoundException as error:
+            if not self._create:
+                raise LeaseTableError(
+                    f"the lease table {self._table} does not exist: create it, or pass create=True"
+                ) from error
             with contextlib.suppress(client.exceptions.ResourceInUseException):  # of another worker
                 client.create_table(
                     TableName=self._table,
@@ -185,7 +215,7 @@ class DynamoDBLeaseStore:
                     AttributeDefinitions=[{"AttributeName": "leaseKey", "AttributeType": "S"}],
                     BillingMode="PAY_PER_REQUEST",
                 )
-                _log.info("made the lease table %s", self._table)
+                _log.info("created the lease table %s", self._table)
         wait = {"Delay": 1, "MaxAttempts": ACTIVE_WITHIN_S}
         client.get_waiter("table_exists").wait(TableName=self._table, WaiterConfig=wait)
 
@@ -203,8 +233,8 @@ class DynamoDBLeaseStore:
             if not self._multi_stream and name != stream.name:
                 raise LeaseTableError(
                     f"the lease table {self._table} holds the leases of the stream {name}: shard "
-                    f"ids repeat across streams, so {stream.name} needs a table of its own, "
-                    "or both of them multi_stream=True"
+                    f"ids repeat across streams, so {stream.name} needs a separate table, "
+                    "or a new table that both use with multi_stream=True"
                 )
 
 
@@ -264,6 +294,8 @@ class DynamoDBLeaseTable:
             removes.append("pendingCheckpointState")
         if change.start_ms is not None:
             sets["slStartMs"] = change.start_ms
+        if change.caught_up_ms is not None:
+            sets["slCaughtUpMs"] = change.caught_up_ms
         if change.children:
             sets["childShardIds"] = change.children
         if change.give_up:
@@ -358,7 +390,9 @@ class DynamoDBLeaseTable:
             return await self._pool.run(self._call, operation, request | {"TableName": self._table})
         except ClientError as error:
             return self._refused(operation, error.response)
-        except broken as error:
+        except Exception as error:
+            if not (isinstance(error, broken) or is_refresh_failure(error)):
+                raise
             return Unknown(f"{type(error).__name__}: {error}")
 
     def _refused(self, operation: str, response: Mapping[str, Any]) -> Refused | Unknown:
@@ -368,5 +402,5 @@ class DynamoDBLeaseTable:
             return Refused(self._items.lease(item) if item else None)
         if operation == "Scan" and told["Code"] == "ResourceNotFoundException":
             # It was there when it was opened: no waiting brings it back.
-            raise LeaseTableError(f"the lease table {self._table} is gone")
+            raise LeaseTableError(f"the lease table {self._table} no longer exists")
         return Unknown(f"{told['Code']}: {told.get('Message', '')}")

@@ -12,8 +12,8 @@ from shardlane.consumer.leases.model import (
     Refused,
     Unknown,
 )
-from shardlane.consumer.validation import check_number
 from shardlane.errors import SettingsError
+from shardlane.validation import check_number
 
 MANY_LEASES = 500
 
@@ -47,11 +47,11 @@ class LeaseTimings:
     drain_s: float = 30.0
 
     def __post_init__(self) -> None:
-        check_number("ttl_s", self.ttl_s, at_least=3)
-        check_number("margin_s", self.margin_s, at_least=1)
-        check_number("scan_s", self.scan_s)
+        check_number("ttl_s", self.ttl_s, 3)
+        check_number("margin_s", self.margin_s, 1)
+        check_number("scan_s", self.scan_s, exclusive=True)
         for name in ("checkpoint_s", "listing_s", "drain_s"):
-            check_number(name, getattr(self, name), at_least=0, finite=False)
+            check_number(name, getattr(self, name), allow_infinity=True)
         if self.margin_s >= self.ttl_s - self.renewal_s:
             raise SettingsError(
                 f"margin_s must be less than two thirds of ttl_s ({self.ttl_s:g}), got "

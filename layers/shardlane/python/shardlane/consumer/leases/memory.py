@@ -23,9 +23,10 @@ from shardlane.parking.stores import OwnerCheck
 
 
 class MemoryLeaseStore:
-    """Every instance that has one of its own reads every shard, and a restart forgets it all.
+    """Keeps leases and checkpoints in memory, for tests and single-process experiments.
 
-    Subscriptions of one process may share one instance, and with it the shards.
+    Checkpoints are lost when the process exits, and every process reads every shard. Subscriptions
+    in one process that share an instance divide the shards among themselves.
     """
 
     def __init__(self) -> None:

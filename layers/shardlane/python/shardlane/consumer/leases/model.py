@@ -33,7 +33,8 @@ class Checkpoint:
     def __post_init__(self) -> None:
         if self.value not in _RANK and not (self.value.isascii() and self.value.isdigit()):
             raise ValueError(
-                f"checkpoint {self.value!r}: allowed are decimal digits, {', '.join(sorted(_RANK))}"
+                f"checkpoint must be a sequence number or one of {', '.join(sorted(_RANK))}, "
+                f"got {self.value!r}"
             )
 
     @property
@@ -85,6 +86,9 @@ class Lease:
     """When the stream was created: tells a stream from an earlier one of its name."""
     start_ms: int | None = None
     """Epoch milliseconds (the service's clock) that a start by time is kept at."""
+    caught_up_ms: int | None = None
+    """When the checkpoint last covered the whole shard, or else when the lease was created (epoch
+    milliseconds). It distinguishes an idle shard from one whose records expired unread."""
 
     def held_by(self, me: str) -> bool:
         """Whether ``me`` may renew and checkpoint: the owner, or the one handing over."""
@@ -109,6 +113,7 @@ class Change:
     checkpoint: Checkpoint | None = None
     start_ms: int | None = None
     """With a checkpoint at a time, after a seek."""
+    caught_up_ms: int | None = None
     children: frozenset[str] = frozenset()
     """With the checkpoint SHARD_END."""
     give_up: bool = False
@@ -155,6 +160,8 @@ def written(row: Lease, change: Change) -> Lease:
         row = replace(row, checkpoint=change.checkpoint, switches=0)
     if change.start_ms is not None:
         row = replace(row, start_ms=change.start_ms)
+    if change.caught_up_ms is not None:
+        row = replace(row, caught_up_ms=change.caught_up_ms)
     if change.children:
         row = replace(row, children=change.children)
     if change.give_up and change.handing_over:
@@ -213,6 +220,9 @@ class StreamIdentity:
     arn: str
     created_ms: int
     """Whole seconds in milliseconds: what DescribeStreamSummary tells."""
+    retention_ms: int = 24 * 3_600_000
+    routes_by_key: bool = True
+    """False if the stream's RecordDistributionStrategy is AUTO."""
 
     @property
     def account(self) -> str:

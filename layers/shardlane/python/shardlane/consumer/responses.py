@@ -1,0 +1,47 @@
+"""Decodes GetRecords responses and SubscribeToShard events without botocore's model parser."""
+
+from __future__ import annotations
+
+import json
+from binascii import a2b_base64
+from collections.abc import Callable
+from typing import Any, NotRequired, TypedDict
+
+Decode = Callable[[bytes], Any]
+
+
+class _Record(TypedDict):
+    SequenceNumber: str
+    PartitionKey: NotRequired[str | None]
+    Data: bytes
+    ApproximateArrivalTimestamp: float
+
+
+class _Page(TypedDict):
+    """The fields that the readers use."""
+
+    Records: list[_Record]
+    NextShardIterator: NotRequired[str | None]
+    ContinuationSequenceNumber: NotRequired[str | None]
+    MillisBehindLatest: NotRequired[int | None]
+    ChildShards: NotRequired[list[Any] | None]
+
+
+def page_decoder() -> Decode:
+    """Returns a decoder that raises ``ValueError`` for any other body, such as a proxy's page."""
+    try:
+        import msgspec
+    except ImportError:
+        return _with_json
+    return msgspec.json.Decoder(_Page).decode
+
+
+def _with_json(body: bytes) -> Any:
+    """The slower fallback for installations without msgspec, which the ``cli`` extra includes."""
+    page = json.loads(body)
+    try:
+        for record in page["Records"]:
+            record["Data"] = a2b_base64(record["Data"])
+    except (KeyError, TypeError) as error:
+        raise ValueError(f"the response has no valid Records field: {error!r}") from error
+    return page
