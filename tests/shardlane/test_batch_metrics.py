@@ -123,3 +123,36 @@ def test_a_processor_that_parks_tells_by_itself_and_another_only_if_asked(
         )
     (line,) = capsys.readouterr().out.splitlines()
     assert json.loads(line)["consumer"] == "billing"
+
+
+def test_both_dimension_sets_are_published_in_lambda(monkeypatch):
+    monkeypatch.setenv("AWS_LAMBDA_FUNCTION_NAME", "billing-prod")
+    consumer = Consumer(FailurePolicy.stop())
+    consumer("a")
+    (directive,) = consumer.lines[0]["_aws"]["CloudWatchMetrics"]
+    assert directive["Dimensions"] == [["consumer", "function"], ["consumer"]]
+    assert consumer.lines[0]["function"] == "billing-prod"
+
+
+@pytest.mark.parametrize(
+    ("configured", "level"), [("", "INFO"), ("DEBUG", "INFO"), ("WARN", "WARN"), ("FATAL", "FATAL")]
+)
+def test_metrics_pass_the_application_log_level(monkeypatch, capsys, configured, level):
+    monkeypatch.setenv("AWS_LAMBDA_LOG_LEVEL", configured)
+    BatchMetrics("billing").write({"ParkedKeys": 1}, 1_700_000_000_250)
+    line = json.loads(capsys.readouterr().out)
+    assert (line["level"], line["timestamp"]) == (level, "2023-11-14T22:13:20.250Z")
+
+
+def test_every_latency_is_published_with_at_most_100_per_line(capsys):
+    BatchMetrics("billing", namespace="Shop").write_latencies(range(-1, 249), 0)
+    lines = [json.loads(each) for each in capsys.readouterr().out.splitlines()]
+    values = [each["ArrivalToHandlerLatency"] for each in lines]
+    assert values == [[0, *range(99)], [*range(99, 199)], [*range(199, 249)]]
+    (directive,) = lines[0]["_aws"]["CloudWatchMetrics"]
+    assert (directive["Namespace"], directive["Metrics"][0]["Unit"]) == ("Shop", "Milliseconds")
+
+
+def test_the_log_keeps_the_outage_field(caplog):
+    Consumer(FailurePolicy.stop())("poison")
+    assert caplog.records[0].shardlane["outage"] is False

@@ -1,12 +1,22 @@
 from __future__ import annotations
 
 import base64
+import copy
+import gzip
+import inspect
+import json
 import pickle
+import shutil
+import subprocess
+import sys
+import zlib
+from random import Random
 from typing import Any
 
 import pytest
+from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
-from shardlane import BadRecord, Record
+from shardlane import PARTITION_KEY_HEADER, BadRecord, Record
 from tests.support.entries import CONSUMER_ARN, SHARD, entry, sequence
 
 
@@ -153,3 +163,99 @@ def test_a_parked_record_becomes_an_event_again() -> None:
     raw: Any = plain().to_event()
     assert base64.b64decode(raw["kinesis"]["data"]) == b'{"n": 1}'
     assert raw["eventID"] == f"{SHARD}:{sequence(0)}"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("text", ['{"a": "é"}', "1", "[NaN, -Infinity]", '"\ud800"'])
+def test_json_reads_what_json_loads_reads(text, encoding):
+    data = text.encode(encoding, "surrogatepass")
+    assert repr(plain(data=data).json()) == repr(json.loads(data))
+
+
+def test_headers_name_the_origin():
+    assert plain().headers == {
+        PARTITION_KEY_HEADER: "alice",
+        "kinesis-sequence-number": sequence(0),
+        "kinesis-shard-id": SHARD,
+    }
+    assert "partition-key" in plain().headers
+    assert "partition-key" not in plain(partition_key=None).headers
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, zlib.compress])
+@pytest.mark.parametrize("data", [bytes(100_000), Random(0).randbytes(100_000)], ids=["0", "noise"])
+def test_gunzip_stops_at_its_limit(compress, data):
+    record = plain(data=compress(data))
+    assert record.gunzip() == record.gunzip(100_000) == record.gunzip(0) == data
+    with pytest.raises(BadRecord, match="more than 99999 bytes"):
+        record.gunzip(most_bytes=99_999)
+
+
+def test_gunzip_reads_every_member():
+    record = plain(data=b"".join(map(gzip.compress, (b"one", b"", b"two"))))
+    assert record.gunzip() == b"onetwo"
+    with pytest.raises(BadRecord, match="more than 3 bytes"):
+        record.gunzip(3)
+
+
+def test_gunzip_rejects_plain_and_truncated_data():
+    with pytest.raises(BadRecord, match="neither gzip nor zlib"):
+        plain().gunzip()
+    whole = gzip.compress(b"order")
+    for size in range(len(whole)):
+        with pytest.raises(BadRecord, match="truncated"):
+            plain(data=whole[:size]).gunzip()
+
+
+@pytest.mark.parametrize("make", [plain, lambda: record_of(entry(0))])
+def test_has_the_whole_interface_of_the_powertools_record(make):
+    ours = make()
+    theirs = KinesisStreamRecord(copy.deepcopy(ours.to_event()))
+    for name in (each for each in dir(theirs) if not each.startswith("_")):
+        expected, actual = getattr(theirs, name), getattr(ours, name)
+        assert callable(actual) if callable(expected) else actual == expected
+    assert isinstance(ours, KinesisStreamRecord)
+    assert (ours, theirs) == (theirs, ours)
+    assert ({**ours}, len(ours), list(ours)) == ({**theirs}, len(theirs), list(theirs))
+    assert ("kinesis" in ours, "other" in ours, ours.get("other", 1)) == (True, False, 1)
+    ours.tenant = ours.raw_event["tenant"] = "acme"
+    assert ours.tenant == ours["tenant"] == "acme"
+
+
+def test_inner_records_have_distinct_event_ids_that_survive_an_event():
+    inner = [record_of(entry(0)).inner(number, "key", b"same") for number in range(3)]
+    ids = [each.event_id for each in inner]
+    assert len(set(ids)) == 3
+    for others in (
+        [record_of(each.to_event()) for each in inner],
+        [record_of(entry(0, "key", b"same", subSequenceNumber=number)) for number in range(3)],
+        [record_of(inner[1].to_event()).with_sub_sequence_number(number) for number in range(3)],
+    ):
+        assert others == inner
+        assert [each.event_id for each in others] == ids
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: plain(source_arn=CONSUMER_ARN), lambda: record_of(entry(0))]
+)
+def test_a_copy_keeps_the_entry_the_value_and_the_order_key(make):
+    record = make().with_value(7).with_order_key("row-1")
+    for other in (copy.copy(record), copy.deepcopy(record), pickle.loads(pickle.dumps(record))):
+        assert (other, other.value, other.order_key) == (record, 7, "row-1")
+        assert other.to_event() == record.to_event()
+
+
+def test_a_misspelled_attribute_fails_mypy(tmp_path):
+    # The module alone is enough, and following its imports would take many seconds.
+    shutil.copy(inspect.getfile(Record), tmp_path / "record.py")
+    (tmp_path / "handler.py").write_text(
+        "from record import Record\n"
+        "def handle(record: Record) -> str:\n"
+        "    return record.event_id + record.aws_region + record.partiton_key\n"
+    )
+    command = [sys.executable, "-m", "mypy", "--no-site-packages", "--follow-imports=silent"]
+    result = subprocess.run(
+        [*command, "handler.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert '"Record" has no attribute "partiton_key"' in result.stdout
+    assert "Found 1 error" in result.stdout

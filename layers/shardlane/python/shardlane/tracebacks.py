@@ -10,6 +10,7 @@ import re
 import threading
 from math import inf
 from traceback import walk_tb
+from types import FrameType
 from typing import Any
 
 MAX_REASON_CHARACTERS = 300
@@ -17,7 +18,7 @@ MAX_TRACEBACK_BYTES = 4_000
 _MAX_MESSAGE_CHARACTERS = 10_000
 _MAX_EXCEPTIONS = 5
 _MAX_VALIDATION_ERRORS = 3
-_OUTER_FRAMES, _INNER_FRAMES = 4, 6
+_MAX_FRAMES = 20
 
 # Matched as text, because applications copy these messages into exceptions of their own.
 _PYDANTIC_INPUT = r"(?s), input_value=.*?(?:(?=, input_type=\w+\])|\Z)"
@@ -86,35 +87,39 @@ def traceback_of(
                 related.append((heading, each))
     sections = []
     for index, (heading, each) in enumerate(related, 1):
-        text = "\n".join([heading, *_frames(each), reason_of(each, messages=messages)])
-        sections.append(_shortened(text, max_bytes if index == len(related) else max_bytes // 2))
+        share = max_bytes if index == len(related) else max_bytes // 2
+        sections.append(_section(heading, each, messages, share))
         max_bytes -= len(sections[-1].encode()) + 1
     return "\n".join(sections)
 
 
-def _frames(error: BaseException) -> list[str]:
+def _section(heading: str, error: BaseException, messages: bool, max_bytes: int) -> str:
+    """Format one exception. Frames are omitted from the middle until the text fits, because the
+    outer frames show the handler and the inner ones show the error."""
     frames = list(walk_tb(error.__traceback__))
-    omitted = len(frames) - _OUTER_FRAMES - _INNER_FRAMES
-    if omitted > 0:
-        del frames[_OUTER_FRAMES:-_INNER_FRAMES]
-    lines = []
-    for frame, number in frames:
-        code = frame.f_code
-        source = linecache.getline(code.co_filename, number or 0).strip()
-        location = f'  File "{code.co_filename}", line {number}, in {code.co_name}'
-        lines.append(f"{location}\n    {source}" if source else location)
-    if omitted > 0:
-        lines.insert(_OUTER_FRAMES, f"  [frames omitted: {omitted}]")
-    return lines
+    while frames and frames[0][0].f_globals.get("__name__", "").startswith("shardlane."):
+        del frames[0]  # The code that called the handler.
+    reason = _truncated(reason_of(error, messages=messages), max_bytes // 2)
+    for count in range(min(len(frames), _MAX_FRAMES), -1, -1):
+        outer, omitted = (count + 1) // 2, len(frames) - count
+        lines = [_frame(*each) for each in (*frames[:outer], *frames[outer + omitted :])]
+        if omitted:
+            lines.insert(outer, f"  [frames omitted: {omitted}]")
+        text = "\n".join([heading, *lines, reason])
+        if len(text.encode(errors="replace")) <= max_bytes:
+            break
+    return _truncated(text, max_bytes)
 
 
-def _shortened(text: str, max_bytes: int) -> str:
-    """Cut the middle: the start shows the handler and the end shows the error."""
-    data, gap = text.encode(errors="backslashreplace"), b"\n  [truncated]\n"
-    if len(data) > max_bytes:
-        half = (max_bytes - len(gap)) // 2
-        data = data[:half].rsplit(b"\n", 1)[0] + gap + data[-half:].split(b"\n", 1)[-1]
-    return data.decode(errors="ignore")
+def _frame(frame: FrameType, number: int | None) -> str:
+    code = frame.f_code
+    source = linecache.getline(code.co_filename, number or 0).strip()
+    location = f'  File "{code.co_filename}", line {number}, in {code.co_name}'
+    return f"{location}\n    {source}" if source else location
+
+
+def _truncated(text: str, max_bytes: int) -> str:
+    return text.encode(errors="replace")[:max_bytes].decode(errors="ignore")
 
 
 def origin_of(error: BaseException) -> tuple[object, ...]:

@@ -1,0 +1,275 @@
+"""Classifies errors that real clients raise against loopback stubs.
+
+``python -m bench.databases`` does the same with real database servers.
+"""
+
+import asyncio
+import contextlib
+import socket
+import socketserver
+import sqlite3
+import struct
+import threading
+import urllib.error
+import urllib.request
+
+import aiohttp
+import httpx
+import psycopg
+import pymysql
+import pytest
+import redis
+import requests
+import sqlalchemy
+import tenacity
+import urllib3
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+from shardlane import (
+    BadRecord,
+    FailurePolicy,
+    KeyedBatchProcessor,
+    Outage,
+    ParkingLot,
+    SettingsError,
+    failure_policy,
+)
+from shardlane.parking.stores import MemoryParkingStore
+from tests.support.entries import entry
+
+HOST = "127.0.0.1"
+
+
+def process(call, on_failure, records=1):
+    processor = KeyedBatchProcessor(on_failure=on_failure)
+    event = {"Records": [entry(number, f"key-{number % 5}") for number in range(records)]}
+    process_partial_response(event, lambda record: call(), processor)
+    return processor.outcome
+
+
+def waits(call, mentions="", **options):
+    """Return True if the shard waits for the failed call, or False if the record is parked."""
+    lot = ParkingLot(consumer="test", store=MemoryParkingStore())
+    park = FailurePolicy.park(lot, attempts=1, **options)
+    outcome = process(call, {Outage: FailurePolicy.stop(), Exception: park})
+    assert outcome.unsettled + outcome.parked == 1
+    assert mentions in outcome.first_failures[0].reason
+    return outcome.unsettled == 1
+
+
+def raising(error, cause=None):
+    def call():
+        raise error from cause
+
+    return call
+
+
+@contextlib.contextmanager
+def stub(*replies, greeting=b""):
+    """Serve one reply per request, then close the connection. Yields the port."""
+
+    def serve(connection, address, server):
+        connection.sendall(greeting)
+        for reply in replies:
+            if connection.recv(65_536):
+                connection.sendall(reply)
+
+    with socketserver.TCPServer((HOST, 0), serve) as server:
+        threading.Thread(target=server.serve_forever, args=(0.005,)).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture
+def reserved():
+    """A bound socket, which refuses connections until it listens."""
+    with socket.socket() as bound:
+        bound.bind((HOST, 0))
+        yield bound
+
+
+@pytest.fixture(autouse=True)
+def no_proxy(monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+
+
+def use_requests(port, timeout=30):
+    requests.get(f"http://{HOST}:{port}", timeout=timeout).raise_for_status()
+
+
+def use_httpx(port, timeout=30):
+    httpx.get(f"http://{HOST}:{port}", timeout=timeout).raise_for_status()
+
+
+def use_urllib(port, timeout=30):
+    try:
+        with urllib.request.urlopen(f"http://{HOST}:{port}", timeout=timeout) as response:
+            response.read()
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
+
+
+def use_urllib3(port, timeout=30):
+    with urllib3.PoolManager(retries=urllib3.Retry(1, status_forcelist=[503])) as pool:
+        pool.request("GET", f"http://{HOST}:{port}", timeout=timeout)
+
+
+def use_aiohttp(port, timeout=30):
+    async def get():
+        options = {"timeout": aiohttp.ClientTimeout(timeout), "raise_for_status": True}
+        async with aiohttp.request("GET", f"http://{HOST}:{port}", **options) as response:
+            await response.read()
+
+    asyncio.run(get())
+
+
+use_tenacity = tenacity.retry(stop=tenacity.stop_after_attempt(2))(use_requests)
+
+
+def use_redis(port, timeout=30):
+    options = {"socket_timeout": timeout, "retry": None, "protocol": 2, "driver_info": None}
+    with redis.Redis(HOST, port, **options) as client:
+        client.incr("orders")
+
+
+def use_pymysql(port, timeout=30):
+    pymysql.connect(host=HOST, port=port, user="test", read_timeout=timeout, ssl_disabled=True)
+
+
+def use_psycopg(port):
+    options = {"sslmode": "disable", "gssencmode": "disable", "autocommit": True}
+    with contextlib.closing(psycopg.connect(host=HOST, port=port, **options)) as connection:
+        connection.execute("insert into orders values (1)")
+
+
+def use_sqlalchemy(port):
+    sqlalchemy.create_engine("mysql+pymysql://", creator=lambda: use_pymysql(port)).connect()
+
+
+HTTP = [use_requests, use_httpx, use_urllib, use_aiohttp, use_tenacity]
+WITH_TIMEOUT = [*HTTP, use_urllib3, use_redis, use_pymysql]
+
+
+def http_response(status, length=0):
+    return b"HTTP/1.1 %d X\r\nContent-Length: %d\r\nConnection: close\r\n\r\n" % (status, length)
+
+
+@pytest.mark.parametrize("use", [*WITH_TIMEOUT, use_psycopg, use_sqlalchemy])
+def test_a_refused_or_closed_connection_is_an_outage(use, reserved):
+    assert waits(lambda: use(reserved.getsockname()[1]))
+    with stub() as port:
+        assert waits(lambda: use(port))
+
+
+@pytest.mark.parametrize("use", WITH_TIMEOUT)
+def test_a_timeout_is_an_outage(use, reserved):
+    reserved.listen()
+    assert waits(lambda: use(reserved.getsockname()[1], timeout=0.02))
+
+
+@pytest.mark.parametrize("use", [*HTTP, use_urllib3])
+@pytest.mark.parametrize(
+    "response", [http_response(200, 9), http_response(503)], ids=["cut", "503"]
+)
+def test_a_truncated_or_unavailable_response_is_an_outage(use, response):
+    with stub(response) as port:
+        assert waits(lambda: use(port))
+
+
+@pytest.mark.parametrize("use", HTTP)
+@pytest.mark.parametrize("status", [400, 404, 408, 413, 422, 429, 500, 501, 502, 504])
+def test_the_http_status_decides(use, status):
+    with stub(http_response(status)) as port:
+        assert waits(lambda: use(port), "HTTPError" if use is use_tenacity else str(status)) == (
+            status in (408, 429, 500, 502, 504)
+        )
+
+
+def cases(outages, bad_records):
+    return [(each, each in outages) for each in (*outages, *bad_records)]
+
+
+@pytest.mark.parametrize("use", [use_pymysql, use_sqlalchemy])
+@pytest.mark.parametrize(
+    ("number", "outage"), cases([1040, 1053, 1205, 1213, 1290], [1054, 1062, 1292, 1364, 4025])
+)
+def test_the_mysql_error_number_decides(use, number, outage):
+    packet = b"\xff" + struct.pack("<H", number) + b"#HY000from the stub"
+    with stub(greeting=struct.pack("<I", len(packet)) + packet) as port:
+        assert waits(lambda: use(port), "from the stub") == outage
+
+
+@pytest.mark.parametrize(
+    ("state", "outage"),
+    cases([b"57P01", b"53100", b"40P01", b"25006"], [b"22008", b"23505", b"42703", b"54000"]),
+)
+def test_the_sqlstate_decides(state, outage):
+    def message(kind, body):
+        return kind + struct.pack(">I", len(body) + 4) + body
+
+    ready = message(b"Z", b"I")
+    error = message(b"E", b"SERROR\0C%s\0Mfrom the stub\0\0" % state)
+    with stub(message(b"R", bytes(4)) + ready, error + ready, b"") as port:
+        assert waits(lambda: use_psycopg(port), "from the stub") == outage
+
+
+@pytest.mark.parametrize(
+    ("code", "outage"),
+    cases(
+        b"LOADING READONLY OOM BUSY MISCONF CLUSTERDOWN MASTERDOWN TRYAGAIN".split(),
+        [b"WRONGTYPE", b"ERR", b"BUSYKEY"],
+    ),
+)
+def test_the_redis_reply_decides(code, outage):
+    with stub(b"-%s from the stub\r\n" % code) as port:
+        assert waits(lambda: use_redis(port), "from the stub") == outage
+
+
+def test_the_sqlite_result_code_decides(tmp_path):
+    with (
+        contextlib.closing(sqlite3.connect(tmp_path / "db", timeout=0)) as ours,
+        contextlib.closing(sqlite3.connect(tmp_path / "db")) as other,
+    ):
+        assert not waits(lambda: ours.execute("select json('{')"), "OperationalError")
+        other.execute("begin exclusive")
+        assert waits(lambda: ours.execute("create table orders (id)"), "locked")
+
+
+def test_causes_and_groups_are_followed():
+    assert waits(raising(RuntimeError(), ConnectionError()))
+    assert waits(raising(ExceptionGroup("", [KeyError(), ExceptionGroup("", [Outage()])])))
+    assert not waits(raising(ExceptionGroup("", [KeyError(), ValueError()])))
+    assert not waits(raising(BadRecord("unknown host"), ConnectionError()))
+    circular = ValueError()
+    assert not waits(raising(circular, circular))
+
+
+def test_a_predicate_overrides_the_built_in_rules():
+    def is_outage(error):
+        return {KeyError: True, TimeoutError: False}.get(type(error))
+
+    assert waits(raising(RuntimeError(), KeyError()), is_outage=is_outage)
+    assert waits(raising(ConnectionError()), is_outage=is_outage)
+    assert not waits(raising(TimeoutError()), is_outage=is_outage)
+
+
+def test_a_broken_predicate_is_logged_and_ignored(caplog):
+    assert waits(raising(ConnectionError()), is_outage=lambda error: error.code == 7)
+    assert "is_outage raised" in caplog.text
+
+
+@pytest.mark.parametrize("value", [ConnectionError, (KeyError,), True])
+def test_the_predicate_must_be_a_function(value):
+    with pytest.raises(SettingsError, match="is_outage must be a function"):
+        FailurePolicy.drop(is_outage=value)
+
+
+def test_drop_waits_during_an_outage_unless_it_is_assigned_to_one():
+    drop, refuse = failure_policy({"FAILURE_POLICY": "drop"}), raising(ConnectionError())
+    assert process(refuse, drop, 100).unsettled == 100
+    assert process(raising(ValueError()), drop).dropped == 1
+    assert process(refuse, {Outage: drop, Exception: drop}).dropped == 1
+    assert process(refuse, {OSError: drop, Exception: drop}).dropped == 1
