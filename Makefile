@@ -12,7 +12,7 @@ export PYTHONDONTWRITEBYTECODE :=
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-8s %s\n", $$1, $$2}'
 
-setup: $(INSTALLED) ## Set up .venv with everything that the commands below need
+setup: $(INSTALLED) ## Create .venv and install all dependencies
 
 $(INSTALLED): requirements.txt pyproject.toml lab/pyproject.toml
 	@$(PYTHON) tools/check_machine.py
@@ -26,36 +26,37 @@ OUT ?= out/demo
 demo: setup ## Compare the four consumers on this machine: two rounds of 20 s, report in out/demo
 	@$(BIN)/shardlane-lab demo --seconds $(SECONDS) --out $(OUT)
 
-test: setup ## The whole test suite
+test: setup ## Run the test suite
 	@$(BIN)/python -m pytest -n 3 --dist loadscope --no-loadscope-reorder
 
 SHARE ?= 1
-soak: setup ## Hours of fuzzing, property tests and random histories (SHARE=0.01: minutes)
+soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)
 	@$(BIN)/python tools/soak.py --share $(SHARE)
 
-peers: setup ## Programs nobody here wrote read from the local Kinesis (needs Java, Maven, Go, Rust)
+peers: setup ## Test with real databases and third-party consumers (needs Java, Maven, Go, Rust)
 	@$(BIN)/python -m bench.peers.run
 
-rehearse: setup ## Deploy, change and destroy both stages against an emulator on this machine
+rehearse: setup ## Deploy, update and destroy the CDK apps on a local AWS emulator
 	@$(BIN)/python tools/rehearse.py
 
-check: setup ## Format, lint, types, import directions, code shape, docs
+check: setup ## Check formatting, lint, types, imports, compatibility and the docs site
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy
 	@$(BIN)/python tools/import_directions.py
 	@$(BIN)/python tools/code_shape.py
-	@$(BIN)/python tools/surface.py check tools/released/1c19683.txt
+	@$(BIN)/python tools/surface.py check tools/released/*.txt
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 
-format: setup ## Format the code and fix what the linter can fix
+format: setup ## Format the code, apply lint fixes and regenerate the CLI reference
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
+	@$(BIN)/python tools/cli_reference.py
 
-lock: setup ## Pin every dependency anew in requirements.txt
+lock: setup ## Update the pinned dependencies in requirements.txt
 	@echo "-e ." | $(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
 	  - pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
 
-clean: ## Remove what the commands made (not .venv)
+clean: ## Delete generated files, except .venv
 	@rm -rf out cdk.out .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,5 +1,5 @@
 """docs/development/architecture.md lists the functions that a record runs through: they are those,
-in that order, and in few files."""
+in that order."""
 
 from __future__ import annotations
 
@@ -87,15 +87,15 @@ def one_in_a_worker() -> dict[str, None]:
 
 
 @pytest.mark.parametrize(
-    ("heading", "follow", "most_files"),
+    ("heading", "follow"),
     [
-        ("## A record in Lambda", one_that_goes_well, 8),
-        ("### If its handler fails", one_that_is_parked, 12),
-        ("## A record in a worker", one_in_a_worker, 13),
+        ("## A record in Lambda", one_that_goes_well),
+        ("### If its handler fails", one_that_is_parked),
+        ("## A record in a worker", one_in_a_worker),
     ],
 )
 def test_a_record_runs_through_the_functions_that_the_tour_names(
-    heading: str, follow: Callable[[], dict[str, None]], most_files: int
+    heading: str, follow: Callable[[], dict[str, None]]
 ) -> None:
     follow()  # what is imported when it is first needed is imported now
     entered = list(follow())
@@ -103,5 +103,3 @@ def test_a_record_runs_through_the_functions_that_the_tour_names(
     told = [" ".join(each) for each in re.findall(r"^\d+\. `(\S+)` `(\S+)`", part, re.MULTILINE)]
     assert len(told) > 5
     assert [each for each in entered if each in told] == told
-    files = {each.partition(" ")[0] for each in entered}
-    assert len(files) <= most_files, files

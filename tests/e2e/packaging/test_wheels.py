@@ -153,6 +153,7 @@ def test_the_lab_wheel_brings_the_fixture_the_data_and_the_commands(
         text=True,
         check=False,
     )
-    assert "pip install 'shardlane-lab[lab]'" in plan.stderr
+    assert "./lab[lab]" in plan.stderr
     shipped = names_in(wheels["shardlane_lab"])
     assert "shardlane_lab/experiments/round-1.toml" in shipped
+    assert "shardlane_lab/_app/functions/order_latency/handler.py" in shipped

@@ -61,7 +61,10 @@ def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
             {"StartingPosition": "LATEST", "StartingPositionTimestamp": 1.0},
             "StartingPositionTimestamp is required when",
         ),
-        ({"StartingPosition": "LATEST", "BatchSize": "100"}, "BatchSize is '100'"),
+        (
+            {"StartingPosition": "LATEST", "BatchSize": "100"},
+            "BatchSize must be an integer from 1 to 10000, got '100'",
+        ),
         (
             {"StartingPosition": "LATEST", "FunctionResponseTypes": ["ReportItems"]},
             "FunctionResponseTypes must be ReportBatchItemFailures, got ['ReportItems']",

@@ -79,7 +79,7 @@ def test_tls_serves_the_certificate_that_it_writes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("option", "content", "words"),
     [
-        ("--faults", None, "{path}: No such file or directory"),
+        ("--faults", None, "{path}: cannot read the file: No such file or directory"),
         ("--faults", "kind = ", "{path}:1: invalid TOML"),
         (
             "--faults",
