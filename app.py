@@ -12,10 +12,16 @@ HERE = Path(__file__).resolve().parent
 
 def main() -> None:
     _use_environment_with_the_cdk()
-    from stacks.synth import NodeError, SettingsError, SynthesisError, synthesize
+    # In a clone, deploy its source even if another copy of shardlane is installed.
+    sys.path.insert(0, str(HERE / "layers" / "shardlane" / "python"))
+    from stacks.errors import ConfigFileError, NodeError, SettingsError, SynthesisError
+    from stacks.synth import synthesize
 
     try:
         synthesize(Path(os.environ.get("CDK_OUTDIR", HERE / "cdk.out")))
+    except ConfigFileError as error:
+        sys.stderr.write(f"error: {error}\n")
+        sys.exit(2)
     except (NodeError, SettingsError, SynthesisError) as error:
         sys.exit(f"error: {error}")
 

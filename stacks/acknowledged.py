@@ -1,65 +1,58 @@
-"""Findings of cdk-nag that are as they should be, each with its reason. A test runs the packs
-AwsSolutions and Serverless over every variant of the app, and finds nothing else."""
+"""The accepted cdk-nag findings. A test checks that the AwsSolutions and Serverless packs report
+no others."""
 
 from __future__ import annotations
 
 from aws_cdk import Acknowledgment, App, Validations
 
+PINNED_RUNTIME = "The runtime is pinned and is upgraded deliberately, together with the tests."
+IS_THE_DLQ = "The on-failure queue is itself the dead-letter queue of the event source mapping."
 EVERYWHERE = {
-    "AwsSolutions::AwsSolutions-L1": (
-        "The runtime is the one that the tests run; a newer one is adopted on purpose, with them."
-    ),
-    "Serverless::Serverless-LambdaLatestVersion": (
-        "The runtime is the one that the tests run; a newer one is adopted on purpose, with them."
-    ),
+    "AwsSolutions::AwsSolutions-L1": PINNED_RUNTIME,
+    "Serverless::Serverless-LambdaLatestVersion": PINNED_RUNTIME,
     "Serverless::Serverless-LambdaDLQ": (
         "A dead-letter queue is for asynchronous invocations. A mapping invokes synchronously and "
-        "has an on-failure destination; the load function is invoked by hand."
+        "has an on-failure destination, and the load function is invoked manually."
     ),
     "Serverless::Serverless-LambdaAsyncFailureDestination": (
-        "Only the schedule of the redrive invokes asynchronously: what one run did not do, the "
-        "next one does."
+        "Only the redrive schedule invokes asynchronously, and its next run repeats failed work."
     ),
     "Serverless::Serverless-LambdaTracing": (
-        "The functions measure latency: a tracer beside them would be part of what is measured. "
-        "Their log lines carry the times of every record."
+        "Tracing would add to the latency that the functions measure. Their logs contain the "
+        "timestamps of every record."
     ),
-    "AwsSolutions::AwsSolutions-SQS3": (
-        "The on-failure queue is where a mapping's failures end: it is the dead-letter queue."
-    ),
-    "Serverless::Serverless-SQSRedrivePolicy": (
-        "The on-failure queue is where a mapping's failures end: it is the dead-letter queue."
-    ),
+    "AwsSolutions::AwsSolutions-SQS3": IS_THE_DLQ,
+    "Serverless::Serverless-SQSRedrivePolicy": IS_THE_DLQ,
     "AwsSolutions::AwsSolutions-S1": (
-        "Access logs would need one more bucket without access logs. Who wants to know of reads "
-        "has CloudTrail data events, for the whole account."
+        "Access logs would require another bucket. Use CloudTrail data events to audit reads."
     ),
     "Serverless::Serverless-EventBusDLQ": (
-        "The rule is a clock: what one tick did not start, the next one does."
+        "The scheduled event carries no data, and the next event starts the same work."
     ),
     "Serverless::Serverless-SNSRedrivePolicy": (
-        "The subscription is a person's address. An alarm that did not arrive is in the alarm's "
-        "history."
+        "The subscriber is an email address. The alarm history records every state change."
     ),
     "AwsSolutions::AwsSolutions-DDB3": (
         "Point-in-time recovery is off only where a stage's data is deleted with the stage."
     ),
     "AwsSolutions::AwsSolutions-KDS3": (
-        "The key is the customer's own, and how it is used is its owner's choice."
+        "The stream uses a customer managed key only when the stage specifies one."
     ),
-    # A prefix in one bucket, not everything.
-    "AwsSolutions::AwsSolutions-IAM5[Resource::<OnFailureBatches59403C52.Arn>/aws/lambda/*]": (
-        "Lambda names the objects: all of them are below this prefix of one bucket."
+    "AwsSolutions::AwsSolutions-IAM5[Resource::<OnFailureBatches59403C52.Arn>/*]": (
+        "Lambda requires s3:PutObject on the whole bucket, which has no other purpose."
+    ),
+    "AwsSolutions::AwsSolutions-IAM5[Resource::<LotPayloadsE9FFD212.Arn>/shardlane/*]": (
+        "Each parked payload is a separate object below this prefix of one bucket."
     ),
 }
-"""Rule, with the prefix of its pack (without it nothing matches) → reason."""
+"""The reason for each rule. A rule matches only with the prefix of its pack."""
 
 
 FROM_ECR = Acknowledgment(
     id="AwsSolutions::AwsSolutions-IAM5[Resource::*]",
-    reason="ecr:GetAuthorizationToken, which ECR allows on everything or on nothing.",
+    reason="ecr:GetAuthorizationToken does not support resource-level permissions.",
 )
-"""Of the role that pulls a worker's image, and of no other."""
+"""Applies only to the role that pulls the worker's image."""
 
 
 def acknowledge(app: App) -> None:

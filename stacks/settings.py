@@ -1,19 +1,21 @@
-"""What may differ between stages, read from ``cdk.json`` (context ``stages.<stage>``) and checked
-before anything is built. ``-c stage=prod`` chooses the stage.
+"""The settings of a stage, read from the context ``stages.<stage>`` in ``cdk.json``.
 
-All of it can be changed on a deployed stage with one ``cdk deploy``; ``docs/lab/deploying.md`` says
-what each change does.
+``docs/lab/deploying.md`` describes each setting and the effect of changing it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Literal, Self
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, model_validator
+from pydantic.fields import FieldInfo
 
-from stacks.constructs.keyed_consumer import MappingSettings
-from stacks.synth import SettingsError
+from stacks.constructs.mapping_props import MappingSettings
+from stacks.constructs.redrive_schedule import MAX_INTERVAL_MIN
+from stacks.constructs.validation import Validated
+from stacks.errors import SettingsError
 
 DEFAULT_STAGE = "dev"
 OF_A_NEW_STREAM = (
@@ -24,165 +26,246 @@ OF_A_NEW_STREAM = (
     "warm_throughput_mibps",
 )
 
-Text = Annotated[str, Field(min_length=1, max_length=256)]
-StreamName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9_.-]{1,128}\Z")]
+
+def _text(pattern: str, description: str) -> Any:
+    return Field(pattern=rf"^{pattern}\Z", description=description)
+
+
+def _name(shortest: int, longest: int, *, periods: bool = True) -> Any:
+    return _text(
+        f"[a-zA-Z0-9_{'.' if periods else ''}-]{{{shortest},{longest}}}",
+        f"{shortest} to {longest} letters, digits, {'periods, ' if periods else ''}"
+        "underscores or hyphens",
+    )
+
+
+StreamName = Annotated[str | None, _name(1, 128)]
+ConsumerName = Annotated[str | None, _name(1, 100)]
+TableName = Annotated[str | None, _name(3, 255)]
+BucketName = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]\Z")]
 StreamArn = Annotated[
-    str,
-    Field(pattern=r"^arn:aws[a-z-]*:kinesis:[a-z0-9-]+:\d{12}:stream/[a-zA-Z0-9_.-]{1,128}\Z"),
+    str | None,
+    _text(
+        r"arn:aws[a-z-]*:kinesis:[a-z0-9-]+:\d{12}:stream/[a-zA-Z0-9_.-]{1,128}",
+        "a stream ARN (arn:aws:kinesis:REGION:ACCOUNT:stream/NAME)",
+    ),
 ]
-KeyArn = Annotated[str, Field(pattern=r"^arn:aws[a-z-]*:kms:[a-z0-9-]+:\d{12}:key/[0-9a-z-]+\Z")]
-FunctionName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9_-]{1,40}\Z")]
+KeyArn = Annotated[
+    str | None,
+    _text(
+        r"arn:aws[a-z-]*:kms:[a-z0-9-]+:\d{12}:key/[0-9a-z-]+",
+        "a key ARN (arn:aws:kms:REGION:ACCOUNT:key/ID)",
+    ),
+]
+ServiceName = Annotated[
+    str,
+    _text(
+        r"[a-zA-Z0-9][\w.-]{0,63}",
+        "a letter or digit followed by up to 63 letters, digits, periods, underscores or hyphens",
+    ),
+]
+Namespace = Annotated[
+    str, _text(r"(?!AWS/)[\w.#/-]{1,255}", "a CloudWatch namespace that does not start with AWS/")
+]
+Image = Annotated[str | None, _text(r"[a-z0-9][a-zA-Z0-9._/:@-]{1,255}", 'an image URI or "built"')]
+Handler = Annotated[str, _text(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", "in the form MODULE:FUNCTION")]
+Email = Annotated[str | None, _text(r"[^\s@]{1,64}@[^\s@]{1,255}", "an email address")]
 TagKey = Annotated[str, Field(pattern=r"^(?!aws:).{1,128}\Z")]
+Tags = Annotated[
+    dict[TagKey, Annotated[str, Field(max_length=256)]],
+    Field(
+        description="an object of strings (up to 256 characters) whose keys have 1 to 128 "
+        "characters and do not start with aws:"
+    ),
+]
 
 
-class Settings(BaseModel):
-    # JSON's true is an int in Python: without `strict`, as a number it would be a silent 1.
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, regex_engine="python-re")
+class ConsumerSettings(Validated):
+    """One function and its mapping. The ranges are those of Lambda's CreateFunction API."""
 
-
-class ConsumerSettings(Settings):
-    """One function and its mapping. Ranges: Lambda API, CreateFunction."""
-
-    function_name: FunctionName | None = None
-    """``None``: one that CloudFormation makes."""
+    function_name: Annotated[str | None, _name(1, 64, periods=False)] = None
+    parking_consumer: ConsumerName = None
     memory_mb: Annotated[int, Field(ge=128, le=32_768)] = 128
     timeout_s: Annotated[int, Field(ge=1, le=5_400)] = 30
-    """Of one invocation. Much more than a batch needs: it bounds how long a hanging call can hold
-    up a shard."""
+    """Much longer than a batch needs. It limits how long a hanging call blocks a shard."""
     workers: Annotated[int, Field(ge=1, le=64)] = 4
-    """Threads that handle keys of one batch."""
-    reserved_concurrency: Annotated[int | None, Field(ge=2)] = None
-    """Of the account's concurrency, for this function alone and at most. It needs one for each
-    shard and parallel batch, and one for redrives."""
+    reserved_concurrency: Annotated[int | None, Field(ge=1)] = None
     log_keys: bool = False
-    """Whether partition keys may be in logs; they may name people."""
+    """Off by default because partition keys can identify people."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"] = "INFO"
     mapping: MappingSettings = MappingSettings()
 
 
-class WorkerSettings(Settings):
-    """The long-running consumer in containers; there is none without an image."""
+class WorkerSettings(Validated):
+    """The long-running consumer on Fargate. It is deployed only when ``image`` is set."""
 
-    image: Annotated[str | None, Field(pattern=r"^[a-z0-9][a-zA-Z0-9._/:@-]{1,255}\Z")] = None
-    """``built`` builds ``deploy/Dockerfile`` at deployment, which takes Docker."""
-    handler: Annotated[str, Field(pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*\Z")] = "orders:handle"
-    """``MODULE:FUNCTION``."""
+    image: Image = None
+    name: ConsumerName = None
+    handler: Handler = "orders:handle"
     source: Literal["polling", "efo"] = "polling"
-    """``efo`` reads as the registered consumer that no mapping uses."""
     start: Literal["latest", "horizon"] = "latest"
-    """Of shards that have no lease yet."""
     tasks: Annotated[int, Field(ge=1, le=100)] = 2
     workers: Annotated[int, Field(ge=1, le=256)] = 8
-    """Handlers at once in a task, one a partition key."""
     cpu_units: Literal[256, 512, 1_024, 2_048, 4_096] = 256
     memory_mb: Annotated[int, Field(ge=512, le=30_720)] = 1_024
-    """A worker of 60 shards that reads 10 MiB of each at once was measured at 820 MB."""
+    """A worker that read 10 MiB from each of 60 shards concurrently was measured at 820 MB."""
     stop_timeout_s: Annotated[int, Field(ge=30, le=120)] = 60
-    """From SIGTERM to SIGKILL (Fargate: 120 s at most); all but 15 s of it is for draining."""
+    lease_table: TableName = None
+    parking_table: TableName = None
+    payload_bucket: Annotated[BucketName | None, Field(description="a bucket name")] = None
+
+    @model_validator(mode="after")
+    def _check_bucket(self) -> Self:
+        if self.payload_bucket and not self.parking_table:
+            raise ValueError("payload_bucket requires parking_table, the table that refers to it")
+        return self
 
 
-class StageSettings(Settings):
-    """Everything that a stage is built from."""
-
+class StageSettings(Validated):
+    layout: Literal["single-stack", "four-stacks"] = "single-stack"
     removal: Literal["destroy", "retain"] = "retain"
-    """What becomes of the stream, the parking lot, the queue and the logs when the stack is
-    deleted."""
     policy: Literal["park", "stop", "drop"] = "park"
-    """What becomes of a record that keeps failing."""
     architecture: Literal["arm64", "x86_64"] = "arm64"
-    key_arn: KeyArn | None = None
-    """A key of one's own that encrypts stream, lot, queue and bucket instead of AWS's keys."""
-    stream_name: StreamName | None = None
-    """``None``: one that CloudFormation makes."""
+    key_arn: KeyArn = None
+    tags: Tags = Field(default_factory=dict)
+
+    stream_name: StreamName = None
     stream_mode: Literal["provisioned", "on-demand"] = "provisioned"
     shard_count: Annotated[int, Field(ge=1, le=10_000)] = 1
-    """Of a provisioned stream."""
     warm_throughput_mibps: Annotated[int | None, Field(ge=0)] = None
-    """What an on-demand stream can take at any time; the account needs On-demand Advantage."""
     max_record_kib: Annotated[int, Field(ge=1_024, le=10_240)] = 1_024
     stream_retention_hours: Annotated[int, Field(ge=24, le=8_760)] = 24
-    """Of an attached stream: what it has, for the alarms."""
-    stream_arn: StreamArn | None = None
-    """An existing stream to read instead of a new one; it is left as it is."""
-    lambda_efo_consumer_name: StreamName | None = None
-    boto3_efo_consumer_name: StreamName | None = None
-    """Of the stream's fan-out consumers; ``None``: the stack's name and what it is for."""
+    stream_arn: StreamArn = None
+    lambda_efo_consumer_name: StreamName = None
+    boto3_efo_consumer_name: StreamName = None
+
     standard: ConsumerSettings = ConsumerSettings()
     efo: ConsumerSettings = ConsumerSettings()
-    service_name: Annotated[str, Field(pattern=r"^[a-zA-Z0-9][\w.-]{0,63}\Z")] = "order-latency"
-    """The dimension ``service`` of the functions' own metrics."""
-    metrics_namespace: Annotated[str, Field(pattern=r"^(?!AWS/)[\w.#/-]{1,255}\Z")] = "Shardlane"
+    worker: WorkerSettings = WorkerSettings()
+    load: bool = False
+
+    parking_table: TableName = None
+    payload_bucket: Annotated[
+        bool | BucketName, Field(description="true, false or a bucket name")
+    ] = False
+    redrive_every_min: Annotated[int, Field(ge=1, le=MAX_INTERVAL_MIN)] = 1
+    on_failure: Literal["queue", "bucket"] = "queue"
+    on_failure_retention_days: Annotated[int, Field(ge=1, le=14)] = 14
+    on_failure_bucket_days: Annotated[int, Field(ge=1, le=3_650)] = 90
+
+    service_name: ServiceName = "order-latency"
+    metrics_namespace: Namespace = "Shardlane"
     log_retention_days: Literal[
         1, 3, 5, 7, 14, 30, 60, 90, 120, 150, 180, 365, 400, 545, 731, 1096, 1827
     ] = 7
-    on_failure: Literal["queue", "bucket"] = "queue"
-    """Where a batch goes that was given up: what it was, or the whole event."""
-    on_failure_retention_days: Annotated[int, Field(ge=1, le=14)] = 14
-    """Of the queue (Amazon SQS, MessageRetentionPeriod: 14 days at most)."""
-    on_failure_bucket_days: Annotated[int, Field(ge=1, le=3_650)] = 90
-    alarm_email: Annotated[str | None, Field(pattern=r"^[^\s@]{1,64}@[^\s@]{1,255}\Z")] = None
-    """Who is told of the alarms."""
+    dashboard_name: Annotated[str | None, _name(1, 255, periods=False)] = None
+    alarm_name_prefix: Annotated[str | None, _name(0, 100)] = None
+    alarm_email: Email = None
     late_after_s: Annotated[int, Field(ge=1, le=604_800)] = 60
-    """Iterator age above which a consumer counts as late and its alarm goes off."""
     parked_after_s: Annotated[int, Field(ge=1, le=604_800)] = 3_600
-    """How long a key may be parked before its alarm goes off."""
-    worker: WorkerSettings = WorkerSettings()
-    load: bool = False
-    """Whether there is a function that sends load from inside the region."""
-    tags: dict[TagKey, Annotated[str, Field(max_length=256)]] = {}
-    """On every resource but the stream consumers, which a changed tag would replace."""
+    parked_keys_threshold: Annotated[int, Field(ge=1)] = 100
 
     @model_validator(mode="after")
-    def _fits_together(self) -> Self:
+    def _check_stream(self) -> Self:
         given = self.model_fields_set
         for name in OF_A_NEW_STREAM:
             if self.stream_arn is not None and name in given:
                 raise ValueError(
-                    f"{name} is {getattr(self, name)!r}, but stream_arn attaches an existing "
-                    "stream, which is left as it is; allowed: one of the two"
+                    f"{name} must be omitted when stream_arn attaches an existing stream, got "
+                    f"{getattr(self, name)!r}. Remove it, or pass -c {name}=null."
                 )
         if self.stream_mode == "on-demand" and "shard_count" in given:
             raise ValueError(
-                f"shard_count is {self.shard_count} with stream_mode 'on-demand'; allowed: leave "
-                "it out, because the service decides how many shards there are"
+                f"shard_count must be omitted when stream_mode is on-demand, got {self.shard_count}"
             )
         if self.stream_mode == "provisioned" and self.warm_throughput_mibps is not None:
             raise ValueError(
-                f"warm_throughput_mibps is {self.warm_throughput_mibps} with stream_mode "
-                "'provisioned'; allowed: with 'on-demand'"
+                "warm_throughput_mibps must be omitted when stream_mode is provisioned, "
+                f"got {self.warm_throughput_mibps}"
             )
-        for one, other in (
-            (self.efo.function_name, self.standard.function_name),
-            (self.boto3_efo_consumer_name, self.lambda_efo_consumer_name),
-        ):
-            if one is not None and one == other:
-                raise ValueError(f"{one!r} names two things; allowed: a name for each")
+        return self
+
+    @model_validator(mode="after")
+    def _check_names(self) -> Self:
+        shares_lot = self.layout == "single-stack" and not self.worker.parking_table
+        for what, names in {
+            "function names": [self.standard.function_name, self.efo.function_name],
+            "stream consumer names": [self.lambda_efo_consumer_name, self.boto3_efo_consumer_name],
+            "parking_consumer and worker.name values": [
+                self.standard.parking_consumer or "lambda-standard",
+                self.efo.parking_consumer or "lambda-efo",
+                self.worker.name if shares_lot else None,
+            ],
+        }.items():
+            for name in filter(None, names):
+                if names.count(name) > 1:
+                    raise ValueError(f"the {what} must differ, got {name!r} twice")
         return self
 
 
-def stage_settings(stage: object, stages: object) -> StageSettings:
-    """``stages`` is the context of that name. Raises ``SettingsError``."""
-    if not isinstance(stages, Mapping):
-        raise SettingsError(f'context "stages" is {stages!r}; allowed: an object of stages')
+def _fields(model: type[Validated], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    for name, field in model.model_fields.items():
+        yield prefix + name, field
+        if isinstance(field.default, Validated):
+            yield from _fields(type(field.default), f"{prefix}{name}.")
+
+
+FIELDS = dict(_fields(StageSettings))
+"""Every setting by its dotted path."""
+
+
+def stage_settings(
+    stage: object, stages: object, overrides: Mapping[str, Any] | None = None
+) -> StageSettings:
+    """Validates one stage. An override of ``None`` restores a default. Raises ``SettingsError``."""
+    if not isinstance(stages, Mapping) or not stages:
+        raise SettingsError(
+            f"stages must be a JSON object with one entry per stage, got {stages!r}"
+        )
     if not isinstance(stage, str) or stage not in stages:
-        raise SettingsError(f"stage is {stage!r}; allowed: {', '.join(sorted(stages))}")
+        raise SettingsError(f"stage must be one of {', '.join(sorted(stages))}, got {stage!r}")
     if not (stage.isascii() and stage.isalnum() and stage.islower() and len(stage) <= 16):
-        raise SettingsError(f"stage is {stage!r}; allowed: 1 to 16 lower-case letters and digits")
+        raise SettingsError(f"stage must be 1 to 16 lowercase letters or digits, got {stage!r}")
+    if not isinstance(stages[stage], Mapping):
+        raise SettingsError(f"stages.{stage} must be an object, got {stages[stage]!r}")
     try:
-        return StageSettings.model_validate(stages[stage])
+        return StageSettings.model_validate(_without_nulls(merged(stages[stage], overrides or {})))
     except ValidationError as error:
-        raise refusal(error, f"stages.{stage}") from error
+        raise settings_error(error, f"stages.{stage}") from error
 
 
-def refusal(error: ValidationError, path: str) -> SettingsError:
-    """Each mistake in a line, with its key as it stands in ``cdk.json`` below ``path``."""
+def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Applies ``changes`` to ``base`` at every level of nesting."""
+    result = dict(base)
+    for name, value in changes.items():
+        nested = isinstance(value, Mapping) and isinstance(base.get(name), Mapping)
+        result[name] = merged(base[name], value) if nested else value
+    return result
+
+
+def _without_nulls(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Keeps unknown keys, so that validation reports them."""
+    result = {}
+    for name, value in values.items():
+        is_known = prefix + name in FIELDS or prefix == "tags."
+        if is_known and isinstance(value, Mapping):
+            result[name] = _without_nulls(value, f"{prefix}{name}.")
+        elif value is not None or not is_known:
+            result[name] = value
+    return result
+
+
+def settings_error(error: ValidationError, prefix: str) -> SettingsError:
+    """Reports each mistake on its own line, under its full path in ``cdk.json``."""
     lines = []
     for each in error.errors():
-        key = ".".join((path, *map(str, each["loc"])))
-        if each["type"] == "value_error":  # our own, which says all of it
-            lines.append(f"{key}: {each['ctx']['error']}")
-        elif each["type"] == "extra_forbidden":
-            lines.append(f"{key} is no setting; the settings are in stacks/settings.py")
+        path = ".".join(map(str, each["loc"]))
+        key = f"{prefix}.{path if path.isprintable() else repr(path)}" if path else prefix
+        if each["type"] == "extra_forbidden":
+            similar = get_close_matches(path, FIELDS, n=1, cutoff=0.8)
+            hint = f"did you mean {similar[0]}?" if similar else "see docs/lab/deploying.md"
+            lines.append(f"{key} is not a setting; {hint}")
         else:
-            lines.append(f"{key} is {each['input']!r}: {each['msg']}")
+            problem = each["msg"].removeprefix("Value error, ")
+            lines.append(f"{key}{' ' if problem.startswith('must ') else ': '}{problem}")
     return SettingsError("\n".join(lines))

@@ -1,11 +1,13 @@
-"""A stage: one stack with all of its parts. Nothing is exported to another stack, so that every
-setting can be changed with one deployment."""
+"""Builds a stage as one stack. It has no exports, so any setting can change in one deployment."""
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Mapping
+from functools import cached_property
 from pathlib import Path
 
-from aws_cdk import App, CfnOutput, RemovalPolicy, Stack, Tags
+from aws_cdk import Annotations, App, CfnOutput, RemovalPolicy, Stack
 from aws_cdk import aws_kinesis as kinesis
 from aws_cdk import aws_kms as kms
 from aws_cdk import aws_lambda as lambda_
@@ -13,7 +15,6 @@ from aws_cdk import aws_s3 as s3
 from aws_cdk import aws_sqs as sqs
 from pydantic import ValidationError
 
-from stacks.acknowledged import acknowledge
 from stacks.constructs import (
     AlarmProps,
     AlarmTopic,
@@ -23,139 +24,161 @@ from stacks.constructs import (
     OnFailureQueue,
     ParkingLot,
     Policy,
+    ShardlaneLayer,
+    StreamAlarms,
+    Watched,
 )
-from stacks.constructs.dashboard import ConsumerDashboard
-from stacks.constructs.function import ConsumerFunction, DependenciesLayer, RuntimeLayer
-from stacks.settings import (
-    DEFAULT_STAGE,
-    ConsumerSettings,
-    StageSettings,
-    refusal,
-    stage_settings,
-)
+from stacks.constructs.alarms import WorkerAlarms
+from stacks.constructs.function import ConsumerFunction, DependenciesLayer
+from stacks.dashboard import StageDashboard
+from stacks.settings import ConsumerSettings, StageSettings, settings_error
 from stacks.stream import OrderStream
 from stacks.worker import Worker
 
-UNTAGGED = [
-    # Its tags can only be set when it is created (CloudFormation, AWS::Kinesis::StreamConsumer): a
-    # changed tag would replace the consumer, its ARN and the mapping on it, which loses its place.
-    "AWS::Kinesis::StreamConsumer",
-    # CloudFormation hands a stack's own tags down to every resource in it, the consumers too.
-    "aws:cdk:stack",
-]
-LONGEST_S = 900
+LOAD_TIMEOUT_S = 900
+MAX_FUNCTION_NAME = 64
 
 
-def compose(app: App, sources: Path) -> None:
-    """Puts the context's stage into ``app``; ``sources`` holds ``functions`` and ``layers``. Raises
-    ``SettingsError``."""
-    stage = app.node.try_get_context("stage") or DEFAULT_STAGE
-    settings = stage_settings(stage, app.node.try_get_context("stages"))
-    StageStack(app, stage, settings, sources=sources)
-    for key, value in settings.tags.items():
-        Tags.of(app).add(key, value, exclude_resource_types=UNTAGGED)
-    acknowledge(app)
+class StageBuilder:
+    """Construct IDs determine logical IDs, so changing one replaces a deployed resource."""
 
-
-class StageStack(Stack):
-    def __init__(self, app: App, stage: str, settings: StageSettings, *, sources: Path) -> None:
-        super().__init__(app, f"shardlane-{stage}", description=f"shardlane: the stage {stage}")
+    def __init__(self, app: App, stage: str, settings: StageSettings, sources: Path) -> None:
+        self._app = app
         self._stage = stage
+        self._name = f"shardlane-{stage}"
         self._settings = settings
         self._sources = sources
-        self._key = (
-            kms.Key.from_key_arn(self, "Key", settings.key_arn) if settings.key_arn else None
-        )
-        retain = settings.removal == "retain"
-        # What a failed first deployment made is deleted again: it would be in the next one's way.
+        self._retain = settings.removal == "retain"
+        # Resources retained from a failed first deployment would block the next one.
         self._removal = (
-            RemovalPolicy.RETAIN_ON_UPDATE_OR_DELETE if retain else RemovalPolicy.DESTROY
+            RemovalPolicy.RETAIN_ON_UPDATE_OR_DELETE if self._retain else RemovalPolicy.DESTROY
         )
-        self._alarms = self._alarm_props()
-        self._orders = OrderStream(
-            self, "Orders", settings, key=self._key, removal=self._removal, alarms=self._alarms
-        )
-        self._layers: list[lambda_.ILayerVersion] = [
-            DependenciesLayer(
-                self, "DependenciesLayer", folder=sources / "layers" / "dependencies"
-            ),
-            RuntimeLayer(self, "RuntimeLayer", folder=sources / "layers" / "shardlane"),
-        ]
-        self._on_failure = self._given_up()
-        # One for all consumers, each with its part.
-        self._lot = ParkingLot(
-            self,
-            "Lot",
-            key=self._key,
-            removal_policy=RemovalPolicy.RETAIN if retain else RemovalPolicy.DESTROY,
-        )
-        CfnOutput(self, "ParkingTableName", value=self._lot.table.table_name)
-        consumers = [
-            self._consumer("Standard", "lambda-standard", self._orders.stream, settings.standard),
-            self._consumer("Efo", "lambda-efo", self._orders.for_lambda, settings.efo),
-        ]
-        if settings.load:
-            self._load()
-        worker = f"{self.stack_name}-worker" if settings.worker.image else None
-        if worker is not None:
-            Worker(
-                self,
-                "Worker",
-                settings,
-                orders=self._orders,
-                part=self._lot.part(worker),
-                removal=self._removal,
-                alarms=self._alarms,
-                sources=sources,
-            )
-        self._dashboard(consumers, worker)
+        self._worker_name = settings.worker.name or f"{self._name}-worker"
+        self._stack = self._function_stack()
+        arn = settings.key_arn
+        self._key = kms.Key.from_key_arn(self._stack, "Key", arn) if arn else None
 
-    def _alarm_props(self) -> AlarmProps:
+    def build(self) -> Stack:
+        """Creates all resources and returns the stack that contains the functions."""
+        stack, settings = self._stack, self._settings
+        alarms = self._alarm_props(stack, "AlarmTopic")
+        orders = OrderStream(stack, "Orders", settings, key=self._key, removal=self._removal)
+        stream_name = orders.stream.stream_name
+        consumers = self._consumers(orders, alarms)
+        StreamAlarms(orders, "Alarms", stream_name=stream_name, props=alarms)
+        if settings.load:
+            self._load(orders.stream, name=None)
+        if settings.worker.image:
+            lot = self._lot
+            if settings.worker.parking_table:
+                lot = self._worker_lot(stack, settings.worker.payload_bucket or False)
+            WorkerAlarms(
+                self._worker(stack, "Worker", orders, lot),
+                "Alarms",
+                stream_name=stream_name,
+                application=self._worker_name,
+                props=alarms,
+            )
+        self._dashboard(
+            stack,
+            {label: each.watched for label, each in consumers.items()},
+            [each.stream_consumer_name for each in (orders.for_lambda, orders.for_boto3)],
+        )
+        return stack
+
+    def _function_stack(self) -> Stack:
+        return Stack(self._app, self._name, description=f"shardlane: the {self._stage} stage")
+
+    def _alarm_props(self, stack: Stack, topic_id: str) -> AlarmProps:
         settings, topic = self._settings, None
         if settings.alarm_email is not None:
-            topic = AlarmTopic(self, "AlarmTopic", email=settings.alarm_email, key=self._key)
-            CfnOutput(self, "AlarmTopicArn", value=topic.topic_arn)
+            topic = AlarmTopic(stack, topic_id, email=settings.alarm_email, key=self._key)
+            CfnOutput(stack, "AlarmTopicArn", value=topic.topic_arn)
         return AlarmProps(
             late_after_s=settings.late_after_s,
             retention_hours=settings.stream_retention_hours,
             parked_after_s=settings.parked_after_s,
+            parked_keys_threshold=settings.parked_keys_threshold,
+            name_prefix=settings.alarm_name_prefix,
             topic=topic,
         )
 
-    def _given_up(self) -> sqs.IQueue | s3.IBucket:
-        settings = self._settings
+    @cached_property
+    def _layers(self) -> list[lambda_.ILayerVersion]:
+        """Powertools is pinned by hash so that measurements from different machines compare."""
+        pins = self._sources / "layers" / "dependencies"
+        return [
+            DependenciesLayer(self._stack, "DependenciesLayer", folder=pins),
+            ShardlaneLayer(self._stack, "RuntimeLayer", with_powertools=False),
+        ]
+
+    @cached_property
+    def _on_failure(self) -> sqs.IQueue | s3.IBucket:
+        stack, settings = self._stack, self._settings
         if settings.on_failure == "bucket":
             days = settings.on_failure_bucket_days
-            bucket = OnFailureBucket(self, "OnFailureBatches", retention_days=days, key=self._key)
-            CfnOutput(self, "OnFailureBucketName", value=bucket.bucket_name)
+            bucket = OnFailureBucket(stack, "OnFailureBatches", retention_days=days, key=self._key)
+            CfnOutput(stack, "OnFailureBucketName", value=bucket.bucket_name)
             return bucket
         queue = OnFailureQueue(
-            self,
+            stack,
             "OnFailure",
             retention_days=settings.on_failure_retention_days,
             key=self._key,
             removal_policy=self._removal,
         )
-        CfnOutput(self, "OnFailureQueueUrl", value=queue.queue_url)
+        CfnOutput(stack, "OnFailureQueueUrl", value=queue.queue_url)
         return queue
+
+    @cached_property
+    def _lot(self) -> ParkingLot:
+        settings = self._settings
+        return self._parking_lot(self._stack, "", settings.parking_table, settings.payload_bucket)
+
+    def _worker_lot(self, stack: Stack, bucket: bool | str) -> ParkingLot:
+        return self._parking_lot(stack, "Worker", self._settings.worker.parking_table, bucket)
+
+    def _parking_lot(
+        self, stack: Stack, prefix: str, table: str | None, bucket: bool | str
+    ) -> ParkingLot:
+        lot = ParkingLot(
+            stack,
+            f"{prefix}Lot",
+            key=self._key,
+            removal_policy=RemovalPolicy.RETAIN if self._retain else RemovalPolicy.DESTROY,
+            point_in_time_recovery=self._retain,
+            existing_table=table,
+            with_bucket=bucket,
+        )
+        CfnOutput(stack, f"{prefix}ParkingTableName", value=lot.table.table_name)
+        if lot.bucket is not None:
+            CfnOutput(stack, f"{prefix}ParkingBucketName", value=lot.bucket.bucket_name)
+        return lot
+
+    def _consumers(
+        self, orders: OrderStream, alarms: AlarmProps | None
+    ) -> dict[str, KeyedConsumer]:
+        """Returns both Lambda consumers by their labels."""
+        settings = self._settings
+        return {
+            "lambda-standard": self._consumer("standard", orders.stream, settings.standard, alarms),
+            "lambda-efo": self._consumer("efo", orders.for_lambda, settings.efo, alarms),
+        }
 
     def _consumer(
         self,
-        name: str,
-        label: str,
+        kind: str,
         source: kinesis.IStream | kinesis.IStreamConsumer,
         settings: ConsumerSettings,
+        alarms: AlarmProps | None,
     ) -> KeyedConsumer:
-        props = self._mapping(label, settings)
-        # Another starting position is another mapping, and Lambda takes only one of a function and
-        # a source: CloudFormation makes the new one first, so it gets a function of its own.
-        start = {"TRIM_HORIZON": "", "LATEST": "-latest"}.get(
-            props.starting_position, f"-at-{props.starting_timestamp_s}"
-        )
+        stack, name, label = self._stack, kind.capitalize(), f"lambda-{kind}"
+        props = self._mapping(kind, settings)
+        suffix = self._position_suffix(props)
         function = self._function(
-            f"{name}{start}",
+            name + suffix,
             "order_latency",
-            name=settings.function_name and settings.function_name + start,
+            name=settings.function_name and self._function_name(settings.function_name + suffix),
             memory_mb=settings.memory_mb,
             timeout_s=settings.timeout_s,
             reserved_concurrency=settings.reserved_concurrency,
@@ -168,55 +191,76 @@ class StageStack(Stack):
             },
         )
         consumer = KeyedConsumer(
-            self,
+            stack,
             f"{name}Consumer",
             function=function.function,
             source=source,
-            consumer=self._lot.part(label),
+            consumer=self._lot.part(settings.parking_consumer or label),
             mapping=props,
             on_failure=self._on_failure,
-            alarms=self._alarms,
+            alarms=alarms,
+            redrive_every_min=self._settings.redrive_every_min,
         )
-        CfnOutput(self, f"{name}FunctionName", value=function.function.function_name)
-        CfnOutput(self, f"{name}LogGroupName", value=function.log_group.log_group_name)
-        CfnOutput(self, f"{name}MappingId", value=consumer.mapping.event_source_mapping_id)
-        CfnOutput(self, f"{name}ParkingConsumer", value=label)
+        CfnOutput(stack, f"{name}FunctionName", value=function.function.function_name)
+        CfnOutput(stack, f"{name}LogGroupName", value=function.log_group.log_group_name)
+        CfnOutput(stack, f"{name}MappingId", value=consumer.mapping_id)
+        CfnOutput(stack, f"{name}ParkingConsumer", value=consumer.part.consumer)
         return consumer
 
-    def _mapping(self, label: str, settings: ConsumerSettings) -> MappingProps:
+    def _position_suffix(self, props: MappingProps) -> str:
+        """Gives each starting position its own function.
+
+        A new position replaces the mapping. CloudFormation creates the new one first, and Lambda
+        allows only one mapping between a function and a source.
+        """
+        suffixes = {"TRIM_HORIZON": "", "LATEST": "-latest"}
+        return suffixes.get(props.starting_position, f"-at-{props.starting_timestamp_s}")
+
+    def _function_name(self, wanted: str) -> str:
+        if len(wanted) <= MAX_FUNCTION_NAME:
+            return wanted
+        ending = f"-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
+        name = wanted[: MAX_FUNCTION_NAME - len(ending)] + ending
+        Annotations.of(self._stack).add_warning_v2(
+            "shardlane:long-function-name",
+            f"The name {wanted} exceeds {MAX_FUNCTION_NAME} characters and is shortened to {name}.",
+        )
+        return name
+
+    def _mapping(self, kind: str, settings: ConsumerSettings) -> MappingProps:
         given = settings.mapping.model_dump(exclude_unset=True)
         try:
             return MappingProps(policy=Policy(self._settings.policy), **given)
         except ValidationError as error:
-            path = f"stages.{self._stage}.{label.removeprefix('lambda-')}.mapping"
-            raise refusal(error, path) from error
+            raise settings_error(error, f"stages.{self._stage}.{kind}.mapping") from error
 
-    def _load(self) -> None:
+    def _load(self, stream: kinesis.IStream, *, name: str | None) -> None:
         load = self._function(
             "Load",
             "load",
+            name=name,
             memory_mb=1_024,
-            timeout_s=LONGEST_S,
-            environment={"STREAM_NAME": self._orders.stream.stream_name},
+            timeout_s=LOAD_TIMEOUT_S,
+            environment={"STREAM_NAME": stream.stream_name},
         )
-        self._orders.stream.grant(load.function, "kinesis:PutRecord")
+        stream.grant(load.function, "kinesis:PutRecord")
         if self._key is not None:
             self._key.grant(load.function, "kms:GenerateDataKey")
-        CfnOutput(self, "LoadFunctionName", value=load.function.function_name)
+        CfnOutput(self._stack, "LoadFunctionName", value=load.function.function_name)
 
     def _function(
         self,
         construct_id: str,
         folder: str,
         *,
+        name: str | None,
         memory_mb: int,
         timeout_s: int,
         environment: dict[str, str],
-        name: str | None = None,
         reserved_concurrency: int | None = None,
     ) -> ConsumerFunction:
         return ConsumerFunction(
-            self,
+            self._stack,
             construct_id,
             code=self._sources / "functions" / folder,
             handler="handler.lambda_handler",
@@ -226,26 +270,39 @@ class StageStack(Stack):
             environment=environment | {"POWERTOOLS_SERVICE_NAME": self._settings.service_name},
             architecture=self._settings.architecture,
             log_retention_days=self._settings.log_retention_days,
+            log_group_name=self._log_group_name(name),
             removal_policy=self._removal,
             name=name,
             reserved_concurrency=reserved_concurrency,
         )
 
-    def _dashboard(self, consumers: list[KeyedConsumer], worker: str | None) -> None:
-        settings, queue = self._settings, self._on_failure
-        ConsumerDashboard(
-            self,
-            "Dashboard",
-            name=self.stack_name,
-            latency=(settings.metrics_namespace, settings.service_name),
-            stream_name=self._orders.stream.stream_name,
-            fan_out=[
-                each.stream_consumer_name
-                for each in (self._orders.for_lambda, self._orders.for_boto3)
-            ],
-            consumers=[each.watched for each in consumers],
-            memory_mb=[settings.standard.memory_mb, settings.efo.memory_mb],
-            queue_name=queue.queue_name if isinstance(queue, sqs.Queue) else None,
-            worker=worker,
+    def _log_group_name(self, function_name: str | None) -> str | None:
+        """``None`` lets CloudFormation generate the name."""
+        return None
+
+    def _worker(
+        self, stack: Stack, construct_id: str, orders: OrderStream, lot: ParkingLot
+    ) -> Worker:
+        return Worker(
+            stack,
+            construct_id,
+            self._settings,
+            orders=orders,
+            part=lot.part(self._worker_name),
+            removal=self._removal,
+            sources=self._sources,
         )
-        CfnOutput(self, "DashboardName", value=self.stack_name)
+
+    def _dashboard(
+        self, stack: Stack, consumers: Mapping[str, Watched], fan_out: list[str]
+    ) -> None:
+        StageDashboard(
+            stack,
+            self._settings,
+            # Dashboards are global, so the same stage in two Regions needs two names.
+            name=self._settings.dashboard_name or f"{self._name}-{stack.region}",
+            consumers=consumers,
+            fan_out=fan_out,
+            on_failure=self._on_failure,
+            worker=self._worker_name if self._settings.worker.image else None,
+        )

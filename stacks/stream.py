@@ -1,4 +1,4 @@
-"""The stream, or the one that is there already, with its enhanced fan-out consumers and alarms."""
+"""The new or existing stream of a stage, with its enhanced fan-out consumers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from aws_cdk import aws_kinesis as kinesis
 from aws_cdk import aws_kms as kms
 from constructs import Construct
 
-from stacks.constructs import AlarmProps, StreamAlarms
 from stacks.settings import StageSettings
 
 
@@ -22,7 +21,6 @@ class OrderStream(Construct):
         *,
         key: kms.IKey | None,
         removal: RemovalPolicy,
-        alarms: AlarmProps,
     ) -> None:
         super().__init__(scope, construct_id)
         if settings.stream_arn is None:
@@ -33,7 +31,6 @@ class OrderStream(Construct):
             )
         self.for_lambda = self._consumer("lambda", settings.lambda_efo_consumer_name)
         self.for_boto3 = self._consumer("boto3", settings.boto3_efo_consumer_name)
-        StreamAlarms(self, "Alarms", stream_name=self.stream.stream_name, props=alarms)
         CfnOutput(Stack.of(self), "StreamName", value=self.stream.stream_name)
         CfnOutput(Stack.of(self), "StreamArn", value=self.stream.stream_arn)
 

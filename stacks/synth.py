@@ -3,7 +3,6 @@ lab and for ``app.py``. Importing this module starts nothing; the CDK is loaded 
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -11,6 +10,11 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+
+from stacks.config_file import read_context
+from stacks.errors import NodeError as NodeError
+from stacks.errors import SettingsError as SettingsError
+from stacks.errors import SynthesisError as SynthesisError
 
 ROOT = Path(__file__).resolve().parent.parent
 BUNDLING_FAILED = "Failed to bundle asset"
@@ -24,19 +28,6 @@ OLDEST_NODE = 20
 SILENCE = "JSII_SILENCE_WARNING_END_OF_LIFE_NODE_VERSION"
 
 
-class NodeError(RuntimeError):
-    """Node.js is missing or too old."""
-
-
-class SettingsError(ValueError):
-    """A setting that is unknown or has a value that is not allowed; the text names the key, the
-    value and what is allowed."""
-
-
-class SynthesisError(RuntimeError):
-    """The dependencies layer could not be filled; the text says why."""
-
-
 def synthesize(
     outdir: Path,
     *,
@@ -46,20 +37,20 @@ def synthesize(
 ) -> Path:
     """Writes the cloud assembly into ``outdir`` and returns it.
 
-    ``context`` goes over that of ``cdk.json``, as ``-c`` does. Without ``bundle`` the dependencies
-    layer is left unfilled: no network is needed, and only the templates and the other assets are
-    real. A layer that ``outdir`` holds already is not filled again. ``sources`` holds the folders
-    ``functions`` and ``layers``. The first call in a process takes seconds: Node.js starts.
+    ``context`` overrides ``cdk.json``, as ``-c`` does. Without ``bundle``, the dependencies layer
+    is left empty and no network is needed. A layer that is already in ``outdir`` is reused.
+    ``sources`` contains ``functions`` and ``layers/dependencies``.
 
     Raises ``NodeError``, ``SettingsError`` or ``SynthesisError``.
     """
+    defaults = file_context()
     prepare_node()
     from aws_cdk import App
 
-    from stacks.stage import compose
+    from stacks.application import compose
 
     app = App(
-        context=file_context() | ASSET_METADATA,
+        context=defaults | ASSET_METADATA,
         post_cli_context=dict(context or {}) | ({} if bundle else NO_BUNDLING),
         outdir=str(outdir),
         analytics_reporting=False,
@@ -78,8 +69,7 @@ def synthesize(
 def file_context() -> dict[str, Any]:
     """The context of ``cdk.json``: flags and stages have to be the same whoever synthesizes. What
     the CDK command line puts into the environment goes over it."""
-    context: dict[str, Any] = json.loads((ROOT / "cdk.json").read_text("utf-8"))["context"]
-    return context
+    return read_context(ROOT / "cdk.json")
 
 
 def prepare_node() -> None:
@@ -90,7 +80,7 @@ def prepare_node() -> None:
     if shutil.which(program) is None:
         raise NodeError(
             f"the AWS CDK needs Node.js {OLDEST_NODE} or newer, and `{program}` is not on the "
-            "PATH: install it from https://nodejs.org, or name it in JSII_NODE"
+            "PATH: install it from https://nodejs.org, or set JSII_NODE to its path"
         )
     version = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
     check_version(program, version.stdout.strip())
@@ -103,6 +93,6 @@ def check_version(program: str, version: str) -> None:
     match = re.match(r"v(\d+)\.", version)
     if match is None or int(match[1]) < OLDEST_NODE:
         raise NodeError(
-            f"the AWS CDK needs Node.js {OLDEST_NODE} or newer; `{program} --version` says "
+            f"the AWS CDK needs Node.js {OLDEST_NODE} or newer; `{program} --version` printed "
             f"{version!r}"
         )

@@ -16,10 +16,9 @@ from aws_cdk import aws_logs as logs
 from constructs import Construct
 
 from stacks.acknowledged import FROM_ECR
-from stacks.constructs import AlarmProps, LotPart
-from stacks.constructs.alarms import WorkerAlarms
+from stacks.constructs import LotPart
 from stacks.constructs.function import retain_days
-from stacks.constructs.keyed_consumer import READ_CONSUMER, READ_STREAM
+from stacks.constructs.stream_source import READ_CONSUMER, READ_STREAM
 from stacks.settings import StageSettings
 from stacks.stream import OrderStream
 
@@ -55,7 +54,6 @@ class Worker(Construct):
         orders: OrderStream,
         part: LotPart,
         removal: RemovalPolicy,
-        alarms: AlarmProps,
         sources: Path,
     ) -> None:
         super().__init__(scope, construct_id)
@@ -70,17 +68,12 @@ class Worker(Construct):
         if task.execution_role is not None:
             Validations.of(task.execution_role).acknowledge(FROM_ECR)
         self._service(task)
-        WorkerAlarms(
-            self,
-            "Alarms",
-            stream_name=orders.stream.stream_name,
-            application=part.consumer,
-            props=alarms,
-        )
         CfnOutput(Stack.of(self), "LeaseTableName", value=self._leases.table_name)
 
-    def _lease_table(self) -> dynamodb.Table:
-        """As the Kinesis Client Library has it: its tools read it, and it can take over."""
+    def _lease_table(self) -> dynamodb.ITable:
+        """The schema is that of the Kinesis Client Library, which can take the table over."""
+        if self._worker.lease_table is not None:
+            return dynamodb.Table.from_table_name(self, "Leases", self._worker.lease_table)
         return dynamodb.Table(
             self,
             "Leases",
@@ -205,6 +198,7 @@ class Worker(Construct):
             self,
             "Outwards",
             vpc=network,
+            # Changing the description would replace the group.
             description="The worker calls AWS over TLS and nobody calls it",
             allow_all_outbound=False,
         )

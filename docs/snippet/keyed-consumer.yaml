@@ -38,6 +38,7 @@ Resources:
           Resource:
             Ref: StreamArn
         - Action:
+          - dynamodb:BatchGetItem
           - dynamodb:DeleteItem
           - dynamodb:GetItem
           - dynamodb:PutItem
@@ -138,21 +139,24 @@ Resources:
     Type: AWS::Events::Rule
     Properties:
       Description:
-        Fn::Sub: Tries the parked keys of ${Consumer} again
+        Fn::Sub: Redrives the parked keys of ${Consumer}
       ScheduleExpression: rate(1 minute)
       State: ENABLED
       Targets:
       - Arn:
           Fn::Sub: arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${FunctionName}
         Id: Target0
-        Input:
-          Fn::Join:
-          - ''
-          - - '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:0","awsRegion":"'
-            - Ref: AWS::Region
-            - '","invokeIdentityArn":"'
-            - Fn::Sub: arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}
-            - Fn::Sub: '","eventSourceARN":"${StreamArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
+        InputTransformer:
+          InputPathsMap:
+            id: $.id
+          InputTemplate:
+            Fn::Join:
+            - ''
+            - - '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"'
+              - Ref: AWS::Region
+              - '","invokeIdentityArn":"'
+              - Fn::Sub: arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}
+              - Fn::Sub: '","eventSourceARN":"${StreamArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
         RetryPolicy:
           MaximumEventAgeInSeconds: 60
           MaximumRetryAttempts: 0
@@ -171,8 +175,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records failed in 3 of the last 5 minutes. One failure is retried and
-          may pass; this has not passed, and holds up its shard.'
+        Fn::Sub: '${Consumer}: Batches failed in 3 of the last 5 minutes. A shard is blocked while
+          Lambda retries its batch. Run `shardlane stuck` to find the cause.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-failed
       ComparisonOperator: GreaterThanThreshold
@@ -192,8 +196,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records wait because the function was throttled in 3 of the last 5
-          minutes: the reserved or the account''s concurrency is used up.'
+        Fn::Sub: '${Consumer}: The function was throttled in 3 of the last 5 minutes. Check its reserved
+          concurrency and the account''s concurrency quota.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-throttled
       ComparisonOperator: GreaterThanThreshold
@@ -213,9 +217,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records were given up and the on-failure destination could not be told:
-          Lambda counts as dropped only what did not reach it. Look at the destination''s policy and
-          the role.'
+        Fn::Sub: '${Consumer}: Lambda discarded records without sending them to the on-failure destination.
+          Check the destination''s policy and the function''s role.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-dropped
       ComparisonOperator: GreaterThanThreshold
@@ -235,9 +238,9 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records were given up, after their retries or their maximum age ran
-          out; the order of their keys is broken. The on-failure destination says which they are:
-          read them again from the stream before its retention passes.'
+        Fn::Sub: '${Consumer}: Lambda discarded records at the retry or age limit, and later records
+          with the same keys can overtake them. Redrive them from the on-failure destination before
+          they expire.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-on-failure
       ComparisonOperator: GreaterThanThreshold
@@ -257,8 +260,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records were given up and the message about them was not delivered:
-          only the log says which they were. Look at the destination, its policy and the role.'
+        Fn::Sub: '${Consumer}: Lambda could not write to the on-failure destination, so only the function''s
+          log identifies the discarded records. Check the destination and the function''s role.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-destination
       ComparisonOperator: GreaterThanThreshold
@@ -278,8 +281,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records are read more than 60 s after they arrived. If the age goes
-          on growing up to the stream''s retention, records are lost.'
+        Fn::Sub: '${Consumer}: Processing is more than 60 seconds behind the stream. Records are lost
+          if the delay reaches the retention period.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-iterator-age
       ComparisonOperator: GreaterThanThreshold
@@ -299,8 +302,8 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records are read 12 h after they arrived, which is half of the stream''s
-          retention: raise the retention now, then find what holds them up.'
+        Fn::Sub: '${Consumer}: Processing is more than 12 hours behind the stream, which is half of
+          the retention period. Increase the retention period now, then find the cause.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-losing
       ComparisonOperator: GreaterThanThreshold
@@ -316,15 +319,15 @@ Resources:
       Statistic: Maximum
       Threshold: 43200000
       TreatMissingData: notBreaching
-  Alarmsresting:
+  Alarmsparked:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records of a key have been tried again for a day, and failed each time:
-          they wait for a person now. Find out why with `shardlane parked`, then redrive.'
+        Fn::Sub: '${Consumer}: The number of parked keys is 100 or more. Run `shardlane parked` to
+          see the errors, and check for a recent producer or handler release.'
       AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-resting
-      ComparisonOperator: GreaterThanThreshold
+        Fn::Sub: ${AWS::StackName}-${Consumer}-parked
+      ComparisonOperator: GreaterThanOrEqualToThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: consumer
@@ -334,18 +337,18 @@ Resources:
         Value:
           Ref: FunctionName
       EvaluationPeriods: 1
-      MetricName: RestingKeys
+      MetricName: ParkedKeys
       Namespace: Shardlane
       Period: 60
       Statistic: Maximum
-      Threshold: 0
+      Threshold: 100
       TreatMissingData: ignore
   Alarmsparkedage:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records of a key have been parked for more than 3600 s: it was tried
-          again, and failed each time. Find out why with `shardlane parked`.'
+        Fn::Sub: '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked`
+          to see the error, fix the handler or the record, then redrive.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-parked-age
       ComparisonOperator: GreaterThanThreshold
@@ -364,12 +367,37 @@ Resources:
       Statistic: Maximum
       Threshold: 3600
       TreatMissingData: ignore
+  Alarmsresting:
+    Type: AWS::CloudWatch::Alarm
+    Properties:
+      AlarmDescription:
+        Fn::Sub: '${Consumer}: A parked key has been failing for 24 hours and is now retried only
+          once a day. Run `shardlane parked` to see the error, fix the handler or the record, then
+          redrive.'
+      AlarmName:
+        Fn::Sub: ${AWS::StackName}-${Consumer}-resting
+      ComparisonOperator: GreaterThanThreshold
+      DatapointsToAlarm: 1
+      Dimensions:
+      - Name: consumer
+        Value:
+          Ref: Consumer
+      - Name: function
+        Value:
+          Ref: FunctionName
+      EvaluationPeriods: 1
+      MetricName: RestingKeys
+      Namespace: Shardlane
+      Period: 60
+      Statistic: Maximum
+      Threshold: 0
+      TreatMissingData: ignore
   Alarmsdead:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: records are not polled: the mapping has not looked for any for 5 minutes.
-          An empty poll counts too, so it is disabled, deleted or may not read the stream.'
+        Fn::Sub: '${Consumer}: The event source mapping has not polled the stream for 5 minutes. Check
+          that it exists, is enabled and has permission to read the stream.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-dead
       ComparisonOperator: LessThanThreshold

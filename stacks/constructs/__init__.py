@@ -1,12 +1,15 @@
-"""CDK constructs for consumers of Kinesis data streams (``pip install shardlane[cdk]``).
+"""AWS CDK constructs for Lambda consumers of Kinesis data streams.
 
-The public names are those in ``__all__``; what is not listed may change.
+The package requires shardlane's ``cdk`` extra. Only the names in ``__all__`` are public.
 """
 
 from __future__ import annotations
 
 from .alarms import AlarmProps, AlarmTopic, ConsumerAlarms, StreamAlarms
-from .keyed_consumer import KeyedConsumer, MappingProps, Policy
+from .dashboard import ConsumerDashboard
+from .keyed_consumer import KeyedConsumer
+from .layer import ShardlaneLayer
+from .mapping_props import MappingProps, Policy
 from .metrics import Watched
 from .on_failure import OnFailureBucket, OnFailureQueue
 from .parking_lot import LotPart, ParkingLot
@@ -15,6 +18,7 @@ __all__ = [
     "AlarmProps",
     "AlarmTopic",
     "ConsumerAlarms",
+    "ConsumerDashboard",
     "KeyedConsumer",
     "LotPart",
     "MappingProps",
@@ -22,6 +26,7 @@ __all__ = [
     "OnFailureQueue",
     "ParkingLot",
     "Policy",
+    "ShardlaneLayer",
     "StreamAlarms",
     "Watched",
 ]

@@ -1,14 +1,12 @@
-"""The alarms of a consumer, of a stream and of the long-running consumer, and whom they tell.
-
-Each description says what happened and what it means; ``docs/operations/runbooks.md`` says what to
-do.
-"""
+"""CloudWatch alarms. ``docs/operations/runbooks.md`` has a runbook for each."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import cast
 
-from aws_cdk import Aws, Stack
+from aws_cdk import Annotations, Aws, CfnCondition, Fn, Stack, Token
 from aws_cdk import aws_cloudwatch as cloudwatch
 from aws_cdk import aws_cloudwatch_actions as actions
 from aws_cdk import aws_iam as iam
@@ -17,7 +15,9 @@ from aws_cdk import aws_sns as sns
 from aws_cdk import aws_sns_subscriptions as subscriptions
 from constructs import Construct
 
+from .compat import accepts_topic
 from .metrics import Watched, behind_latest, stream_metric, worker_metric
+from .validation import require_integer
 
 MORE_THAN = cloudwatch.ComparisonOperator.GREATER_THAN_THRESHOLD
 NO_DATA_CHANGES_NOTHING = cloudwatch.TreatMissingData.IGNORE
@@ -28,8 +28,19 @@ STUCK_AFTER_S = 300
 
 
 class AlarmTopic(sns.Topic):
-    """Takes TLS only, and lets this account's alarms publish: a topic's policy replaces the
-    default one, under which they may."""
+    """An SNS topic that requires TLS and accepts notifications from this account's alarms.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        email: An email address to subscribe.
+        key: A customer managed KMS key. Its key policy must allow CloudWatch to use it.
+
+    Example:
+        ```python
+        AlarmProps(topic=AlarmTopic(stack, "Alarms", email="oncall@example.com"))
+        ```
+    """
 
     def __init__(
         self,
@@ -39,8 +50,8 @@ class AlarmTopic(sns.Topic):
         email: str | None = None,
         key: kms.IKey | None = None,
     ) -> None:
-        """``key``: one of the customer's own, whose policy has to let CloudWatch use it."""
         super().__init__(scope, construct_id, enforce_ssl=True, master_key=key)
+        # The TLS statement replaces the default topic policy, which allowed alarms to publish.
         self.add_to_resource_policy(
             iam.PolicyStatement(
                 principals=[iam.ServicePrincipal("cloudwatch.amazonaws.com")],
@@ -55,31 +66,53 @@ class AlarmTopic(sns.Topic):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AlarmProps:
+    """Alarm thresholds and notifications.
+
+    Attributes:
+        late_after_s: The iterator age above which the `iterator-age` alarm fires.
+        retention_hours: The stream's retention period. The `losing` alarm fires at half of it.
+        parked_after_s: How long a key can be parked before the `parked-age` alarm fires.
+        parked_keys_threshold: The number of parked keys at which the `parked` alarm fires.
+        silent_after_min: The minutes without polling after which the `dead` alarm fires.
+        topic: The topic to notify when an alarm fires or recovers.
+        name_prefix: The start of every alarm name. Default: the stack name and a hyphen.
+
+    Raises:
+        ValueError: `parked_keys_threshold` is not a positive integer.
+
+    Example:
+        ```python
+        AlarmProps(retention_hours=168, parked_keys_threshold=1)
+        ```
+    """
+
     late_after_s: int = 60
-    """Age of a batch above which its consumer counts as late."""
     retention_hours: int = 24
-    """The stream's: what is not read by then is lost."""
     parked_after_s: int = 3_600
-    """How long a key may be parked."""
+    parked_keys_threshold: int = 100
     silent_after_min: int = 5
-    """A mapping that has not polled for as long counts as dead."""
     topic: sns.ITopic | None = None
-    """Told when an alarm goes off and when it is over."""
+    name_prefix: str | None = None
+
+    def __post_init__(self) -> None:
+        require_integer("parked_keys_threshold", self.parked_keys_threshold, 1)
 
     @property
     def losing_after_ms(self) -> int:
-        """At half of the retention there is as much time left as has been lost."""
+        """Half of the retention period, in milliseconds."""
         return self.retention_hours * 3_600_000 // 2
 
 
 class AlarmGroup(Construct):
-    """Alarms whose names and descriptions begin with whose they are. The stack's name is in front
-    of the names, so that the same alarms can stand in an account twice."""
+    """Alarms about one subject, each named ``<prefix><subject>-<what>``."""
 
-    def __init__(self, scope: Construct, construct_id: str, whose: str, props: AlarmProps) -> None:
+    def __init__(
+        self, scope: Construct, construct_id: str, subject: str, props: AlarmProps
+    ) -> None:
         super().__init__(scope, construct_id)
-        self._whose = whose
+        self._subject = subject
         self._props = props
+        self.by_name: dict[str, cloudwatch.Alarm] = {}
 
     def add(
         self,
@@ -92,13 +125,18 @@ class AlarmGroup(Construct):
         missing: cloudwatch.TreatMissingData = cloudwatch.TreatMissingData.NOT_BREACHING,
         comparison: cloudwatch.ComparisonOperator = MORE_THAN,
     ) -> None:
-        """Goes off when the value is over ``above`` in so many of the last ``minutes``. Most
-        metrics have values only while there are records: no records, no failure."""
-        alarm = cloudwatch.Alarm(
+        """Adds an alarm that fires when the metric exceeds ``above`` in M out of N ``minutes``.
+
+        Most metrics have data only while records arrive, so by default missing data is healthy.
+        """
+        prefix = self._props.name_prefix
+        if prefix is None:
+            prefix = f"{Stack.of(self).stack_name}-"
+        alarm = self.by_name[what] = cloudwatch.Alarm(
             self,
             what,
-            alarm_name=f"{Stack.of(self).stack_name}-{self._whose}-{what}",
-            alarm_description=f"{self._whose}: {reason}",
+            alarm_name=f"{prefix}{self._subject}-{what}",
+            alarm_description=f"{self._subject}: {reason}",
             metric=metric,
             threshold=above,
             comparison_operator=comparison,
@@ -111,7 +149,7 @@ class AlarmGroup(Construct):
             alarm.add_ok_action(actions.SnsAction(self._props.topic))
 
     def silent(self, what: str, metric: cloudwatch.Metric, minutes: int, reason: str) -> None:
-        """Goes off when the metric, a count of samples, has had none for as long."""
+        """Adds an alarm that fires when a ``SampleCount`` metric has no data for ``minutes``."""
         self.add(
             what,
             metric,
@@ -122,12 +160,73 @@ class AlarmGroup(Construct):
             comparison=cloudwatch.ComparisonOperator.LESS_THAN_THRESHOLD,
         )
 
+    def _lag(self, what: str, lag_ms: cloudwatch.Metric) -> None:
+        # 3 of 5, because the first read of an idle shard can report one very large age.
+        late_after_s, losing_ms = self._props.late_after_s, self._props.losing_after_ms
+        self.add(
+            what,
+            lag_ms,
+            f"Processing is more than {late_after_s} seconds behind the stream. Records are lost "
+            "if the delay reaches the retention period.",
+            above=late_after_s * 1_000,
+            minutes=(3, 5),
+        )
+        self.add(
+            "losing",
+            lag_ms,
+            f"Processing is more than {losing_ms // 3_600_000} hours behind the stream, which is "
+            "half of the retention period. Increase the retention period now, then find the cause.",
+            above=losing_ms,
+            minutes=(3, 5),
+        )
+
+    def _parking(self, maximum_of: Callable[[str], cloudwatch.Metric]) -> None:
+        keys, age_s = self._props.parked_keys_threshold, self._props.parked_after_s
+        self.add(
+            "parked",
+            maximum_of("ParkedKeys"),
+            f"The number of parked keys is {keys} or more. Run `shardlane parked` to see the "
+            "errors, and check for a recent producer or handler release.",
+            above=keys,
+            comparison=cloudwatch.ComparisonOperator.GREATER_THAN_OR_EQUAL_TO_THRESHOLD,
+            missing=NO_DATA_CHANGES_NOTHING,
+        )
+        self.add(
+            "parked-age",
+            maximum_of("OldestParkedKeyAge"),
+            f"A key has been parked for more than {age_s} seconds. Run `shardlane parked` to see "
+            "the error, fix the handler or the record, then redrive.",
+            above=age_s,
+            missing=NO_DATA_CHANGES_NOTHING,
+        )
+        self.add(
+            "resting",
+            maximum_of("RestingKeys"),
+            "A parked key has been failing for 24 hours and is now retried only once a day. Run "
+            "`shardlane parked` to see the error, fix the handler or the record, then redrive.",
+            missing=NO_DATA_CHANGES_NOTHING,
+        )
+
 
 class ConsumerAlarms(AlarmGroup):
-    """On what one function's mapping failed to hand over, dropped or gave up, on lateness, on what
-    is parked, and on a mapping that does nothing.
+    """Alarms on a Lambda consumer's failures, discarded records, lag and parked keys.
 
-    Lambda's own ``Errors`` is not among them: a partial failure leaves it at 0.
+    `KeyedConsumer` creates these by default. None of them uses Lambda's `Errors` metric, which
+    does not count partial batch failures.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        watched: The consumer's metrics.
+        props: The thresholds and the notification topic.
+
+    Attributes:
+        by_name (dict[str, cloudwatch.Alarm]): The alarms by their short names, such as `failed`.
+
+    Example:
+        ```python
+        ConsumerAlarms(monitoring_stack, "Billing", consumer.watched, AlarmProps())
+        ```
     """
 
     def __init__(
@@ -136,87 +235,50 @@ class ConsumerAlarms(AlarmGroup):
         super().__init__(scope, construct_id, watched.consumer, props)
         self._watched = watched
         self._failed()
-        self._given_up()
-        self._late()
-        self._parked()
+        self._discarded()
+        self._lag("iterator-age", watched.iterator_age())
+        if watched.parks:
+            self._parking(lambda name: watched.of_processor(name, statistic="Maximum"))
         if watched.stream_consumer_name is None:
             self._dead()
         else:
-            self._fan_out(watched.stream_name, watched.stream_consumer_name)
+            self._fan_out_if_same_account(watched.stream_name, watched.stream_consumer_name)
 
     def _failed(self) -> None:
         self.add(
             "failed",
             self._watched.of_mapping("FailedInvokeEventCount"),
-            "records failed in 3 of the last 5 minutes. One failure is retried and may pass; this "
-            "has not passed, and holds up its shard.",
+            "Batches failed in 3 of the last 5 minutes. A shard is blocked while Lambda retries "
+            "its batch. Run `shardlane stuck` to find the cause.",
             minutes=(3, 5),
         )
         self.add(
             "throttled",
             self._watched.of_function("Throttles"),
-            "records wait because the function was throttled in 3 of the last 5 minutes: the "
-            "reserved or the account's concurrency is used up.",
+            "The function was throttled in 3 of the last 5 minutes. Check its reserved "
+            "concurrency and the account's concurrency quota.",
             minutes=(3, 5),
         )
 
-    def _given_up(self) -> None:
+    def _discarded(self) -> None:
         self.add(
             "dropped",
             self._watched.of_mapping("DroppedEventCount"),
-            "records were given up and the on-failure destination could not be told: Lambda counts "
-            "as dropped only what did not reach it. Look at the destination's policy and the role.",
+            "Lambda discarded records without sending them to the on-failure destination. Check "
+            "the destination's policy and the function's role.",
         )
         self.add(
             "on-failure",
             self._watched.of_mapping("OnFailureDestinationDeliveredEventCount"),
-            "records were given up, after their retries or their maximum age ran out; the order of "
-            "their keys is broken. The on-failure destination says which they are: read them again "
-            "from the stream before its retention passes.",
+            "Lambda discarded records at the retry or age limit, and later records with the same "
+            "keys can overtake them. Redrive them from the on-failure destination before they "
+            "expire.",
         )
         self.add(
             "destination",
             self._watched.of_function("DestinationDeliveryFailures"),
-            "records were given up and the message about them was not delivered: only the log "
-            "says which they were. Look at the destination, its policy and the role.",
-        )
-
-    def _late(self) -> None:
-        # 3 of 5: the first read of an idle shard or of a new mapping can report one absurd age.
-        late_after_s, losing_ms = self._props.late_after_s, self._props.losing_after_ms
-        self.add(
-            "iterator-age",
-            self._watched.iterator_age(),
-            f"records are read more than {late_after_s} s after they arrived. If the age goes on "
-            "growing up to the stream's retention, records are lost.",
-            above=late_after_s * 1_000,
-            minutes=(3, 5),
-        )
-        self.add(
-            "losing",
-            self._watched.iterator_age(),
-            f"records are read {losing_ms // 3_600_000} h after they arrived, which is half of the "
-            "stream's retention: raise the retention now, then find what holds them up.",
-            above=losing_ms,
-            minutes=(3, 5),
-        )
-
-    def _parked(self) -> None:
-        age_s = self._props.parked_after_s
-        self.add(
-            "resting",
-            self._watched.of_processor("RestingKeys", statistic="Maximum"),
-            "records of a key have been tried again for a day, and failed each time: they wait for "
-            "a person now. Find out why with `shardlane parked`, then redrive.",
-            missing=NO_DATA_CHANGES_NOTHING,
-        )
-        self.add(
-            "parked-age",
-            self._watched.of_processor("OldestParkedKeyAge", statistic="Maximum"),
-            f"records of a key have been parked for more than {age_s} s: it was tried again, and "
-            "failed each time. Find out why with `shardlane parked`.",
-            above=age_s,
-            missing=NO_DATA_CHANGES_NOTHING,
+            "Lambda could not write to the on-failure destination, so only the function's log "
+            "identifies the discarded records. Check the destination and the function's role.",
         )
 
     def _dead(self) -> None:
@@ -225,66 +287,99 @@ class ConsumerAlarms(AlarmGroup):
             "dead",
             self._watched.of_mapping("PolledEventCount", statistic="SampleCount"),
             minutes,
-            f"records are not polled: the mapping has not looked for any for {minutes} minutes. An "
-            "empty poll counts too, so it is disabled, deleted or may not read the stream.",
+            f"The event source mapping has not polled the stream for {minutes} minutes. Check "
+            "that it exists, is enabled and has permission to read the stream.",
         )
+
+    def _fan_out_if_same_account(self, stream: str, consumer: str) -> None:
+        """Kinesis publishes its metrics to the stream's account. Elsewhere, ``dead`` would always
+        fire and the other alarms never would."""
+        owner, account = self._watched.stream_account, Stack.of(self).account
+        if owner is None or Token.is_unresolved(owner) or owner == account:
+            self._fan_out(stream, consumer)
+        elif Token.is_unresolved(account):  # The stack's account is known only at deployment.
+            self._fan_out(stream, consumer)
+            same_account = CfnCondition(
+                self, "SameAccount", expression=Fn.condition_equals(account, owner)
+            )
+            for what in ("dead", "behind", "subscribe"):
+                resource = cast(cloudwatch.CfnAlarm, self.by_name[what].node.default_child)
+                resource.cfn_options.condition = same_account
+        else:
+            Annotations.of(self).add_info(
+                f"The stream's metrics are in account {owner}, so the dead, behind and subscribe "
+                "alarms are omitted. Create them in that account."
+            )
 
     def _fan_out(self, stream: str, consumer: str) -> None:
         losing_ms = self._props.losing_after_ms
-        # Not PolledEventCount: nothing says that an idle fan-out mapping has it. A subscription is
-        # counted whether records come or not.
+        # PolledEventCount is not documented for an idle fan-out mapping. Subscriptions are counted
+        # whether or not records arrive.
         minutes = max(self._props.silent_after_min, 2 * LONGEST_SUBSCRIPTION_MIN)
         self.silent(
             "dead",
             stream_metric("SubscribeToShard.Success", stream, consumer, statistic="SampleCount"),
             minutes,
-            f"records are not read: nobody has subscribed as this fan-out consumer for {minutes} "
-            "minutes, and no subscription lasts longer than 5. The mapping is disabled, deleted or "
-            "may not read the stream.",
+            f"The event source mapping has not subscribed to a shard for {minutes} minutes. Check "
+            "that it exists, is enabled and has permission to read the stream.",
         )
         self.add(
             "behind",
             behind_latest(stream, consumer),
-            f"records wait {losing_ms // 3_600_000} h for this fan-out consumer, which is half of "
-            "the stream's retention. This counts while the function is not invoked at all, too.",
+            f"The enhanced fan-out consumer is more than {losing_ms // 3_600_000} hours behind, "
+            "which is half of the retention period. Increase the retention period now.",
             above=losing_ms,
             minutes=(3, 5),
         )
         self.add(
             "subscribe",
             stream_metric("SubscribeToShard.RateExceeded", stream, consumer),
-            "records wait because subscriptions were refused in 3 of the last 5 minutes: somebody "
-            "else subscribes with this fan-out consumer's name.",
+            "SubscribeToShard calls were rejected in 3 of the last 5 minutes. Check whether "
+            "another application uses the same enhanced fan-out consumer.",
             minutes=(3, 5),
         )
 
 
 class StreamAlarms(AlarmGroup):
-    """On what a stream refuses, whoever asked."""
+    """Alarms on a stream's throttled reads and writes. Create them in the stream's account.
 
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        stream_name: The name of the stream.
+        props: The notification topic and the name prefix. With an empty prefix, the alarm names
+            start with the stream's name.
+
+    Example:
+        ```python
+        StreamAlarms(stack, "StreamAlarms", stream_name=stream.stream_name, props=AlarmProps())
+        ```
+    """
+
+    @accepts_topic(AlarmProps)
     def __init__(
         self, scope: Construct, construct_id: str, *, stream_name: str, props: AlarmProps
     ) -> None:
-        super().__init__(scope, construct_id, "stream", props)
+        subject = stream_name if props.name_prefix == "" else "stream"
+        super().__init__(scope, construct_id, subject, props)
         self.add(
             "reads-throttled",
             stream_metric("ReadProvisionedThroughputExceeded", stream_name),
-            "reads were throttled in 3 of the last 5 minutes: more readers share a shard than "
-            "its 5 reads and 2 MiB a second carry. Give one of them enhanced fan-out.",
+            "Reads were throttled in 3 of the last 5 minutes. Polling consumers share 5 calls and "
+            "2 MiB per second for each shard. Move a consumer to enhanced fan-out.",
             minutes=(3, 5),
         )
         self.add(
             "writes-throttled",
             stream_metric("WriteProvisionedThroughputExceeded", stream_name),
-            "writes were refused in 3 of the last 5 minutes: a shard takes 1,000 records and "
-            "1 MiB a second. More shards help, unless one key is hot.",
+            "Writes were throttled in 3 of the last 5 minutes. A shard accepts 1,000 records and "
+            "1 MiB per second. Check for a hot partition key, or add shards.",
             minutes=(3, 5),
         )
 
 
 class WorkerAlarms(AlarmGroup):
-    """On what the long-running consumers of one application tell of themselves. A metric is of all
-    their processes: its maximum is that of the worst."""
+    """Alarms on an application's workers. A metric's maximum is that of the worst process."""
 
     def __init__(
         self,
@@ -295,52 +390,44 @@ class WorkerAlarms(AlarmGroup):
         application: str,
         props: AlarmProps,
     ) -> None:
-        super().__init__(scope, construct_id, "worker", props)
+        subject = application if props.name_prefix == "" else "worker"
+        super().__init__(scope, construct_id, subject, props)
 
         def metric(name: str, statistic: str = "Maximum") -> cloudwatch.Metric:
             return worker_metric(name, stream_name, application, statistic=statistic)
 
-        minutes, losing_ms = props.silent_after_min, props.losing_after_ms
         self.silent(
             "silent",
             metric("OwnedShards", "SampleCount"),
-            minutes,
-            f"records are not read: no worker has told how it does for {minutes} minutes.",
+            props.silent_after_min,
+            f"No worker has published metrics for {props.silent_after_min} minutes.",
         )
+        self._lag("late", metric("Lag"))
         self.add(
-            "late",
-            metric("Lag"),
-            f"records wait more than {props.late_after_s} s: the oldest one that is not settled is "
-            "older, or a reader is further behind.",
-            above=props.late_after_s * 1_000,
-            minutes=(3, 5),
-        )
-        self.add(
-            "losing",
-            metric("Lag"),
-            f"records wait {losing_ms // 3_600_000} h, which is half of the stream's retention: "
-            "raise the retention now, then find what holds them up.",
-            above=losing_ms,
-            minutes=(3, 5),
+            "stalled",
+            metric("StalledShards"),
+            "A worker holds a shard's lease but is not reading the shard. The warning in the "
+            "worker's log gives the reason, such as back-pressure or failing reads.",
+            minutes=(2, 3),
         )
         self.add(
             "gaps",
             metric("Gaps", "Sum"),
-            "records are lost: a checkpoint was older than the stream's retention, and reading "
-            "went on at the oldest record that there was.",
+            "Records may have expired before they were processed. A checkpoint was older than the "
+            "retention period, and the worker resumed at the oldest available record.",
         )
         self.add(
             "checkpoint-age",
             metric("CheckpointAge"),
-            f"records have arrived, and the checkpoint behind them is older than {STUCK_AFTER_S} "
-            "s: the first of them is not settled. After a restart all are delivered again.",
+            f"A shard has unfinished records, and its checkpoint has not moved for {STUCK_AFTER_S} "
+            "seconds. A restart processes every record after the checkpoint again.",
             above=STUCK_AFTER_S * 1_000,
             minutes=(3, 5),
         )
         self.add(
             "held-up",
             metric("KeysHeldUp"),
-            "records of at least one key wait behind one that failed, under the policy stop. When "
-            "10,000 of a shard do, its other keys wait too.",
+            "At least one key is blocked by a failing record that is not parked. When 10,000 "
+            "records of a shard are waiting, its other keys are blocked too.",
             minutes=(3, 5),
         )

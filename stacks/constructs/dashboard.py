@@ -1,21 +1,26 @@
-"""One dashboard, read from top to bottom: is data flowing, how late is it, who is throttled, what
-failed, what waits, what does it cost; and how the workers do, where there are any."""
+"""CloudWatch dashboards for Lambda consumers."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import cast
 
+from aws_cdk import Stack
 from aws_cdk import aws_cloudwatch as cloudwatch
+from aws_cdk import aws_s3 as s3
+from aws_cdk import aws_sqs as sqs
 from constructs import Construct
 
-from .metrics import PERIOD, Watched, behind_latest, metric, stream_metric, worker_metric
+from .alarms import AlarmGroup
+from .keyed_consumer import KeyedConsumer
+from .metrics import Watched, behind_latest, metric, stream_metric
 
 WIDTH = 24
-SUM, MOST, FEWEST = "Sum", "Maximum", "Minimum"
+ALARMS_PER_LINE = 4
 MAPPING_COUNTS = {
-    "FailedInvokeEventCount": "sent again",
-    "OnFailureDestinationDeliveredEventCount": "given up, told",
-    "DroppedEventCount": "given up, not told",
+    "FailedInvokeEventCount": "in failed invocations",
+    "OnFailureDestinationDeliveredEventCount": "sent to the on-failure destination",
+    "DroppedEventCount": "dropped",
 }
 PROCESSOR_COUNTS = {
     "FailedRecords": "failed",
@@ -23,252 +28,216 @@ PROCESSOR_COUNTS = {
     "ParkedRecords": "parked",
     "DroppedRecords": "dropped",
 }
-WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
-    "records a minute": (
-        ("RecordsRead", SUM, "read"),
-        ("RecordsHandled", SUM, "handled"),
-        ("RecordsParked", SUM, "parked"),
-        ("RecordsDropped", SUM, "dropped"),
-    ),
-    # What is late they do not say: lag is the age of the oldest unsettled record or how far the
-    # reader is behind, and behind latest is of the last answer, which ages while reads fail. The
-    # channel says it: records wait there if the handlers are slow.
-    "ms: lag, behind latest, age of the checkpoint": (
-        ("Lag", MOST, "lag"),
-        ("MillisBehindLatest", MOST, "behind latest"),
-        ("CheckpointAge", MOST, "age of the checkpoint"),
-    ),
-    "what went wrong a minute": (
-        ("HandlerFailures", SUM, "failed calls"),
-        ("Retries", SUM, "retries"),
-        ("Throttles", SUM, "throttled reads"),
-        ("ReadErrors", SUM, "failed reads"),
-        ("LeasesLost", SUM, "leases lost"),
-        ("Gaps", SUM, "gaps"),
-    ),
-    "records in the channel, keys held up": (
-        ("ChannelDepth", MOST, "in the channel"),
-        ("KeysHeldUp", MOST, "keys held up"),
-    ),
-    "unsettled records": (("UnsettledRecords", MOST, "unsettled"),),
-    "owned shards": (
-        ("OwnedShards", MOST, "most of a worker"),
-        ("OwnedShards", FEWEST, "fewest of a worker"),
-    ),
-}
-"""A value is of one process: the maximum is that of the worst."""
 
 
-class ConsumerDashboard(Construct):
+class SectionedDashboard(Construct):
+    """A dashboard with the alarm states at the top, followed by titled sections of graphs."""
+
+    def __init__(
+        self, scope: Construct, construct_id: str, *, name: str, alarms: Iterable[AlarmGroup]
+    ) -> None:
+        super().__init__(scope, construct_id)
+        self.dashboard = cloudwatch.Dashboard(self, "Dashboard", dashboard_name=name)
+        # A reference to a conditional alarm fails the deployment when its condition is false.
+        shown = [
+            alarm
+            for group in alarms
+            for alarm in group.by_name.values()
+            if cast(cloudwatch.CfnAlarm, alarm.node.default_child).cfn_options.condition is None
+        ]
+        if shown:
+            height = 2 + len(shown) // ALARMS_PER_LINE
+            self.dashboard.add_widgets(
+                cloudwatch.AlarmStatusWidget(
+                    title="Alarms", alarms=shown, width=WIDTH, height=height
+                )
+            )
+
+    def _section(self, title: str, *graphs: cloudwatch.GraphWidget) -> None:
+        heading = cloudwatch.TextWidget(markdown=f"## {title}", width=WIDTH, height=1)
+        self.dashboard.add_widgets(heading)
+        self.dashboard.add_widgets(*graphs)
+
+
+class ConsumerDashboard(SectionedDashboard):
+    """A CloudWatch dashboard for one `KeyedConsumer`.
+
+    It shows alarms, arrival-to-handler latency, iterator age, throughput, throttles, failures and
+    parked keys. The latency graph requires `KeyedConsumer(latency_metric=True)`.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        consumer: The consumer to show.
+        dashboard_name: Default: `<stack>-<consumer>-<region>`. A dashboard name must be unique
+            across all Regions of an account.
+
+    Attributes:
+        dashboard (cloudwatch.Dashboard): The dashboard, to which you can add widgets.
+
+    Raises:
+        TypeError: `consumer` is not a `KeyedConsumer`.
+
+    Example:
+        ```python
+        ConsumerDashboard(stack, "Dashboard", consumer=consumer)
+        ```
+    """
+
     def __init__(
         self,
         scope: Construct,
         construct_id: str,
         *,
-        name: str,
-        latency: tuple[str, str],
-        stream_name: str,
-        fan_out: Sequence[str],
-        consumers: Sequence[Watched],
-        memory_mb: Sequence[int],
-        queue_name: str | None = None,
-        worker: str | None = None,
+        consumer: KeyedConsumer,
+        dashboard_name: str | None = None,
     ) -> None:
-        """``latency``: namespace and service under which the functions write their own latency.
-        ``fan_out``: all fan-out consumers of the stream, those without a function too.
-        ``queue_name``: of the on-failure queue; a bucket has no depth by the minute. ``worker``:
-        the application whose long-running consumers tell of themselves."""
-        super().__init__(scope, construct_id)
-        self._stream = stream_name
-        self._consumers = consumers
-        self._dashboard = cloudwatch.Dashboard(self, "Dashboard", dashboard_name=name)
-        self._row("Is data flowing?", self._flowing())
-        self._row("How late is it?", self._late(latency, fan_out))
-        self._row("Who is throttled?", self._throttled(fan_out))
-        self._row("What went wrong?", self._wrong())
-        self._row("What waits?", self._waiting(queue_name))
-        self._row("What does it cost?", self._cost(memory_mb))
-        if worker is not None:
-            self._row("How do the workers do?", self._workers(worker))
-
-    def _row(self, question: str, graphs: Sequence[cloudwatch.GraphWidget]) -> None:
-        title = cloudwatch.TextWidget(markdown=f"## {question}", width=WIDTH, height=1)
-        self._dashboard.add_widgets(title)
-        self._dashboard.add_widgets(*graphs)
-
-    def _flowing(self) -> list[cloudwatch.GraphWidget]:
-        return [
-            _graph(
-                "Arriving a minute",
-                [stream_metric("IncomingRecords", self._stream, label="records")],
-                right=[stream_metric("IncomingBytes", self._stream, label="bytes (right)")],
+        if not isinstance(consumer, KeyedConsumer):
+            raise TypeError(f"consumer must be a KeyedConsumer, got {consumer!r}")
+        stack, watched = Stack.of(scope), consumer.watched
+        label = watched.consumer.replace(".", "_")  # A dashboard name cannot contain periods.
+        super().__init__(
+            scope,
+            construct_id,
+            name=dashboard_name or f"{stack.stack_name}-{label}-{stack.region}",
+            alarms=[consumer.alarms] if consumer.alarms else [],
+        )
+        stream = watched.stream_name
+        fan_out = [watched.stream_consumer_name] if watched.stream_consumer_name else []
+        hint = "" if consumer.latency_metric else ", requires latency_metric=True"
+        self._section(
+            "Latency",
+            percentile_graph(
+                f"Arrival to handler (ms){hint}", watched.of_processor("ArrivalToHandlerLatency")
             ),
-            _graph(
-                "Read a minute, records",
-                [
-                    each.of_mapping("PolledEventCount", label=each.consumer)
-                    for each in self._consumers
-                ],
-            ),
+            *lag_graphs(stream, [watched], fan_out),
+            percentile_graph("Invocation duration (ms)", watched.of_function("Duration")),
+        )
+        self._section("Failures", *failure_graphs(watched), *queue_graphs(consumer.on_failure))
+        self._section("Parking lot", *parking_graphs([watched]))
+        self._section("Throughput", *throughput_graphs(stream, [watched]))
+        self._section("Throttles", *throttle_graphs(stream, [watched], fan_out))
+
+
+def throughput_graphs(stream: str, consumers: Sequence[Watched]) -> list[cloudwatch.GraphWidget]:
+    return [
+        graph(
+            "Incoming data per minute",
+            [stream_metric("IncomingRecords", stream, label="records")],
+            right=[stream_metric("IncomingBytes", stream, label="bytes (right axis)")],
+        ),
+        _by_consumer(
+            "Records read per minute", consumers, lambda each: each.of_mapping("PolledEventCount")
+        ),
+        _by_consumer(
+            "Invocations per minute", consumers, lambda each: each.of_function("Invocations")
+        ),
+    ]
+
+
+def lag_graphs(
+    stream: str, consumers: Sequence[Watched], fan_out: Sequence[str]
+) -> list[cloudwatch.GraphWidget]:
+    graphs = [_by_consumer("Iterator age (ms)", consumers, Watched.iterator_age)]
+    if fan_out:
+        lines = [behind_latest(stream, name, label=name) for name in fan_out]
+        graphs.append(graph("Fan-out consumer lag (ms)", lines))
+    return graphs
+
+
+def throttle_graphs(
+    stream: str, consumers: Sequence[Watched], fan_out: Sequence[str]
+) -> list[cloudwatch.GraphWidget]:
+    graphs = [
+        graph(
+            "Stream throttles per minute",
+            [
+                stream_metric(f"{what}ProvisionedThroughputExceeded", stream, label=label)
+                for what, label in (("Read", "throttled reads"), ("Write", "throttled writes"))
+            ],
+            right=[
+                stream_metric("GetRecords.Success", stream, label="successful reads (right axis)")
+            ],
+        ),
+        _by_consumer(
+            "Lambda throttles per minute", consumers, lambda each: each.of_function("Throttles")
+        ),
+    ]
+    if fan_out:
+        lines = [
+            stream_metric(f"SubscribeToShard.{what}", stream, name, label=f"{name} {label}")
+            for name in fan_out
+            for what, label in (("Success", "successful"), ("RateExceeded", "rejected"))
         ]
-
-    def _late(
-        self, latency: tuple[str, str], fan_out: Sequence[str]
-    ) -> list[cloudwatch.GraphWidget]:
-        namespace, service = latency
-        return [
-            *(
-                _graph(
-                    f"Arrival to receive, ms: {each.consumer}",
-                    [
-                        metric(
-                            namespace,
-                            "ArrivalToReceive",
-                            {"service": service, "label": each.consumer},
-                            label=percentile,
-                            statistic=percentile,
-                        )
-                        for percentile in ("p50", "p90", "p99")
-                    ],
-                )
-                for each in self._consumers
-            ),
-            _graph(
-                "Iterator age, ms",
-                [each.iterator_age(label=each.consumer) for each in self._consumers],
-            ),
-            _graph(
-                "Fan-out consumers: behind latest, ms",
-                [behind_latest(self._stream, name, label=name) for name in fan_out],
-            ),
-        ]
-
-    def _throttled(self, fan_out: Sequence[str]) -> list[cloudwatch.GraphWidget]:
-        return [
-            _graph(
-                "Shards a minute: throttled reads and writes, successful reads",
-                [
-                    stream_metric(f"{what}ProvisionedThroughputExceeded", self._stream, label=label)
-                    for what, label in (("Read", "reads"), ("Write", "writes"))
-                ],
-                right=[
-                    stream_metric("GetRecords.Success", self._stream, label="successful (right)")
-                ],
-            ),
-            _graph(
-                "SubscribeToShard a minute: successful, refused",
-                [
-                    stream_metric(
-                        f"SubscribeToShard.{what}", self._stream, name, label=f"{name} {label}"
-                    )
-                    for name in fan_out
-                    for what, label in (("Success", "successful"), ("RateExceeded", "refused"))
-                ],
-            ),
-            _graph(
-                "Throttled invocations a minute",
-                [each.of_function("Throttles", label=each.consumer) for each in self._consumers],
-            ),
-        ]
-
-    def _wrong(self) -> list[cloudwatch.GraphWidget]:
-        not_delivered = "DestinationDeliveryFailures"
-        return [
-            *(
-                _graph(
-                    f"Mapping, records a minute: {each.consumer}",
-                    [
-                        *(
-                            each.of_mapping(name, label=label)
-                            for name, label in MAPPING_COUNTS.items()
-                        ),
-                        each.of_function(not_delivered, label="messages not delivered"),
-                    ],
-                )
-                for each in self._consumers
-            ),
-            *(
-                _graph(
-                    f"Processor, records a minute: {each.consumer}",
-                    [
-                        each.of_processor(name, label=label)
-                        for name, label in PROCESSOR_COUNTS.items()
-                    ],
-                )
-                for each in self._consumers
-            ),
-        ]
-
-    def _waiting(self, queue_name: str | None) -> list[cloudwatch.GraphWidget]:
-        def lot(name: str, what: str) -> list[cloudwatch.Metric]:
-            return [
-                each.of_processor(name, label=f"{each.consumer} {what}", statistic=MOST)
-                for each in self._consumers
-            ]
-
-        def queue(name: str, label: str) -> list[cloudwatch.Metric]:
-            dimensions = {"QueueName": queue_name or ""}
-            return [metric("AWS/SQS", name, dimensions, label=label, statistic=MOST)]
-
-        graphs = [
-            _graph(
-                "Parking lot: keys, and age of the oldest",
-                [*lot("ParkedKeys", "keys"), *lot("RestingKeys", "for a person")],
-                right=lot("OldestParkedKeyAge", "age, s (right)"),
-            )
-        ]
-        if queue_name is not None:
-            graphs.append(
-                _graph(
-                    "On-failure queue: messages, and age of the oldest",
-                    queue("ApproximateNumberOfMessagesVisible", "messages"),
-                    right=queue("ApproximateAgeOfOldestMessage", "age, s (right)"),
-                )
-            )
-        return graphs
-
-    def _cost(self, memory_mb: Sequence[int]) -> list[cloudwatch.GraphWidget]:
-        return [
-            _graph(
-                "Invocations a minute",
-                [each.of_function("Invocations", label=each.consumer) for each in self._consumers],
-            ),
-            _graph(
-                "GB-seconds a minute",
-                [
-                    cloudwatch.MathExpression(
-                        expression=f"duration{number} / 1000 * {memory} / 1024",
-                        using_metrics={f"duration{number}": each.of_function("Duration")},
-                        label=each.consumer,
-                        period=PERIOD,
-                    )
-                    for number, (each, memory) in enumerate(
-                        zip(self._consumers, memory_mb, strict=True)
-                    )
-                ],
-            ),
-        ]
-
-    def _workers(self, application: str) -> list[cloudwatch.GraphWidget]:
-        return [
-            _graph(
-                f"Workers, {what}",
-                [
-                    worker_metric(name, self._stream, application, label=label, statistic=statistic)
-                    for name, statistic, label in lines
-                ],
-            )
-            for what, lines in WORKER_GRAPHS.items()
-        ]
+        graphs.append(graph("SubscribeToShard calls per minute", lines))
+    return graphs
 
 
-def _graph(
+def failure_graphs(watched: Watched) -> list[cloudwatch.GraphWidget]:
+    return [
+        graph(
+            f"Handler failures (records per minute): {watched.consumer}",
+            [watched.of_processor(name, label=label) for name, label in PROCESSOR_COUNTS.items()],
+        ),
+        graph(
+            f"Mapping failures (records per minute): {watched.consumer}",
+            [
+                *(watched.of_mapping(name, label=label) for name, label in MAPPING_COUNTS.items()),
+                watched.of_function("DestinationDeliveryFailures", label="destination errors"),
+            ],
+        ),
+    ]
+
+
+def queue_graphs(destination: sqs.IQueue | s3.IBucket) -> list[cloudwatch.GraphWidget]:
+    """Returns no graph for a bucket, because S3 counts objects only once a day."""
+    if not hasattr(destination, "queue_name"):
+        return []
+    dimensions = {"QueueName": destination.queue_name}
+    depth, age = (
+        metric("AWS/SQS", name, dimensions, label=label, statistic="Maximum")
+        for name, label in (
+            ("ApproximateNumberOfMessagesVisible", "messages"),
+            ("ApproximateAgeOfOldestMessage", "oldest message (s, right axis)"),
+        )
+    )
+    return [graph("On-failure queue", [depth], right=[age])]
+
+
+def parking_graphs(consumers: Sequence[Watched]) -> list[cloudwatch.GraphWidget]:
+    return [
+        graph(
+            title,
+            [
+                each.of_processor(name, label=each.consumer, statistic="Maximum")
+                for each in consumers
+            ],
+        )
+        for title, name in (
+            ("Parked keys", "ParkedKeys"),
+            ("Age of the oldest parked key (s)", "OldestParkedKeyAge"),
+            ("Keys failing for over 24 hours", "RestingKeys"),
+        )
+    ]
+
+
+def percentile_graph(title: str, values: cloudwatch.Metric) -> cloudwatch.GraphWidget:
+    return graph(title, [values.with_(label=p, statistic=p) for p in ("p50", "p90", "p99")])
+
+
+def _by_consumer(
+    title: str, consumers: Sequence[Watched], metric_of: Callable[[Watched], cloudwatch.Metric]
+) -> cloudwatch.GraphWidget:
+    return graph(title, [metric_of(each).with_(label=each.consumer) for each in consumers])
+
+
+def graph(
     title: str,
     left: Sequence[cloudwatch.IMetric],
     *,
     right: Sequence[cloudwatch.IMetric] = (),
 ) -> cloudwatch.GraphWidget:
-    """A third of the dashboard wide; a fourth one wraps into a line of its own."""
+    """Three graphs fit side by side, and further graphs wrap."""
     axis = cloudwatch.YAxisProps(min=0, show_units=False)
     return cloudwatch.GraphWidget(
         title=title,

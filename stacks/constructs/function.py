@@ -1,5 +1,4 @@
-"""A function with a log group and a role of its own, and the two layers that it gets: our package,
-and what that depends on."""
+"""The building blocks of the functions in the measurement app."""
 
 from __future__ import annotations
 
@@ -31,19 +30,6 @@ LEFTOVERS = [
 would change an asset's hash, and with it the function, at every deployment."""
 
 
-class RuntimeLayer(lambda_.LayerVersion):
-    """``folder/python/shardlane``."""
-
-    def __init__(self, scope: Construct, construct_id: str, *, folder: Path) -> None:
-        super().__init__(
-            scope,
-            construct_id,
-            code=lambda_.Code.from_asset(str(folder), exclude=LEFTOVERS),
-            compatible_runtimes=RUNTIMES,
-            description="shardlane: Kinesis batches by partition key",
-        )
-
-
 class DependenciesLayer(lambda_.LayerVersion):
     """What ``folder/requirements.txt`` pins, installed by pip when the app is synthesized.
 
@@ -64,7 +50,7 @@ class DependenciesLayer(lambda_.LayerVersion):
                 str(folder), exclude=[*LEFTOVERS, "*.in"], bundling=bundling
             ),
             compatible_runtimes=RUNTIMES,
-            description="shardlane: Powertools for AWS Lambda and what it needs",
+            description="shardlane: Powertools for AWS Lambda and its dependencies",
         )
 
 
@@ -86,12 +72,15 @@ class ConsumerFunction(Construct):
         log_retention_days: int,
         removal_policy: RemovalPolicy,
         name: str | None = None,
+        log_group_name: str | None = None,
         reserved_concurrency: int | None = None,
     ) -> None:
         super().__init__(scope, construct_id)
-        # Created here and not by Lambda on the first line, which would keep logs for ever. Without
-        # a name of its own: one that is kept would be in the way of the next deployment.
-        self.log_group = logs.LogGroup(self, "Logs", removal_policy=removal_policy)
+        # A log group that Lambda creates never expires. By default this one has a generated name,
+        # because a retained group with a fixed name would block the next deployment.
+        self.log_group = logs.LogGroup(
+            self, "Logs", log_group_name=log_group_name, removal_policy=removal_policy
+        )
         retain_days(self.log_group, log_retention_days)
         self.function = lambda_.Function(
             self,

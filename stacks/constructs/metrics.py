@@ -71,38 +71,58 @@ def worker_metric(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Watched:
-    """A function behind its mapping, and where its metrics are found."""
+    """The CloudWatch metrics of one Lambda consumer, available as `KeyedConsumer.watched`.
+
+    Attributes:
+        function_name: The name of the function. An alias or version suffix is ignored.
+        mapping_id: The UUID of the event source mapping.
+        consumer: The consumer's name in the parking lot.
+        stream_name: The name of the stream.
+        stream_consumer_name: The name of the enhanced fan-out consumer, if there is one.
+        stream_account: The account that owns the stream. Default: the stack's account.
+        parks: Whether `ConsumerAlarms` includes the alarms on parked keys.
+
+    Example:
+        ```python
+        dropped = consumer.watched.of_processor("DroppedRecords")
+        dropped.create_alarm(stack, "Dropped", threshold=1, evaluation_periods=1)
+        ```
+    """
 
     function_name: str
     mapping_id: str
     consumer: str
-    """Its name in the parking lot."""
     stream_name: str
     stream_consumer_name: str | None = None
-    """Of enhanced fan-out."""
+    stream_account: str | None = None
+    parks: bool = True
+
+    @property
+    def _unqualified_name(self) -> str:
+        """The CDK names an alias ``function:live``, but metrics use the function's name alone."""
+        return self.function_name.partition(":")[0]
 
     def of_mapping(
         self, name: str, *, label: str | None = None, statistic: str = "Sum"
     ) -> cloudwatch.Metric:
-        """An event count that the mapping's MetricsConfig switches on."""
+        """Returns an event source mapping metric, such as `FailedInvokeEventCount`."""
         dimensions = {"EventSourceMappingUUID": self.mapping_id}
         return metric("AWS/Lambda", name, dimensions, label=label, statistic=statistic)
 
     def of_function(
         self, name: str, *, label: str | None = None, statistic: str = "Sum"
     ) -> cloudwatch.Metric:
-        dimensions = {"FunctionName": self.function_name}
+        """Returns a Lambda function metric, such as `Throttles`."""
+        dimensions = {"FunctionName": self._unqualified_name}
         return metric("AWS/Lambda", name, dimensions, label=label, statistic=statistic)
 
     def iterator_age(self, *, label: str | None = None) -> cloudwatch.Metric:
-        """Milliseconds: how old a batch is when the function gets it. There is a value only when
-        the function is invoked."""
+        """Returns the maximum `IteratorAge`. It has data only while the function is invoked."""
         return self.of_function("IteratorAge", label=label, statistic="Maximum")
 
     def of_processor(
         self, name: str, *, label: str | None = None, statistic: str = "Sum"
     ) -> cloudwatch.Metric:
-        """One that the processor writes itself. With the function's name in it, consumers of one
-        name in two stages have metrics of their own."""
-        dimensions = {"consumer": self.consumer, "function": self.function_name}
+        """Returns a metric that shardlane publishes, such as `ParkedKeys`."""
+        dimensions = {"consumer": self.consumer, "function": self._unqualified_name}
         return metric(OWN_NAMESPACE, name, dimensions, label=label, statistic=statistic)

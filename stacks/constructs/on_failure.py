@@ -1,4 +1,4 @@
-"""Where a mapping tells of a batch that it gave up."""
+"""Destinations for the batches that an event source mapping discards."""
 
 from __future__ import annotations
 
@@ -11,10 +11,27 @@ from aws_cdk import aws_s3 as s3
 from aws_cdk import aws_sqs as sqs
 from constructs import Construct
 
+from .private_bucket import PrivateBucket
+
 
 class OnFailureQueue(sqs.Queue):
-    """Encrypted, TLS only. Its messages name a shard and a range of sequence numbers, not the
-    data: the records are in the stream until its retention passes."""
+    """An encrypted SQS queue that receives a message for each discarded batch.
+
+    A message contains the shard and a range of sequence numbers. The records themselves must be
+    read from the stream before they expire.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        retention_days: How long messages are kept, up to 14 days.
+        key: A customer managed KMS key. Default: SQS managed encryption.
+        removal_policy: What happens to the queue when it is removed from the stack.
+
+    Example:
+        ```python
+        queue = OnFailureQueue(stack, "Discarded", retention_days=7)
+        ```
+    """
 
     def __init__(
         self,
@@ -25,8 +42,6 @@ class OnFailureQueue(sqs.Queue):
         key: kms.IKey | None = None,
         removal_policy: RemovalPolicy = RemovalPolicy.RETAIN,
     ) -> None:
-        """``retention_days``: 14 at most (Amazon SQS, MessageRetentionPeriod). ``key``: a key of
-        the customer's own instead of one of SQS."""
         super().__init__(
             scope,
             construct_id,
@@ -38,12 +53,23 @@ class OnFailureQueue(sqs.Queue):
         )
 
 
-class OnFailureBucket(s3.Bucket):
-    """Keeps the whole event of a batch that was given up, payloads included: nothing has to be
-    read again from the stream, and nothing is lost when its retention passes.
+class OnFailureBucket(PrivateBucket):
+    """A private, encrypted S3 bucket that receives each discarded batch with its payloads.
 
-    Encrypted, TLS only, no public access. It is kept when its stack is deleted, since
-    CloudFormation can delete only an empty one; what is in it expires.
+    Unlike a queue, it keeps the records after they expire from the stream.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        retention_days: How long objects are kept.
+        key: A customer managed KMS key. Default: S3 managed encryption.
+        removal_policy: What happens to the bucket when it is removed from the stack.
+            CloudFormation can delete only an empty bucket.
+
+    Example:
+        ```python
+        bucket = OnFailureBucket(stack, "Discarded", retention_days=30)
+        ```
     """
 
     def __init__(
@@ -53,37 +79,27 @@ class OnFailureBucket(s3.Bucket):
         *,
         retention_days: int = 90,
         key: kms.IKey | None = None,
+        removal_policy: RemovalPolicy = RemovalPolicy.RETAIN_ON_UPDATE_OR_DELETE,
     ) -> None:
         super().__init__(
             scope,
             construct_id,
-            encryption=s3.BucketEncryption.KMS if key else s3.BucketEncryption.S3_MANAGED,
-            encryption_key=key,
-            # Without it, every object would be a request to KMS, which has limits of its own.
-            bucket_key_enabled=True if key else None,
-            block_public_access=s3.BlockPublicAccess.BLOCK_ALL,
-            object_ownership=s3.ObjectOwnership.BUCKET_OWNER_ENFORCED,
-            enforce_ssl=True,
-            minimum_tls_version=1.2,
-            lifecycle_rules=[
-                s3.LifecycleRule(
-                    abort_incomplete_multipart_upload_after=Duration.days(1),
-                    expiration=Duration.days(retention_days),
-                )
-            ],
-            removal_policy=RemovalPolicy.RETAIN_ON_UPDATE_OR_DELETE,
+            key=key,
+            removal_policy=removal_policy,
+            expiration=Duration.days(retention_days),
         )
 
 
-def grant_telling(place: sqs.IQueue | s3.IBucket, function: iam.IGrantable) -> list[iam.Grant]:
-    """What a mapping's function needs to tell of a batch there (Lambda Developer Guide, "Retaining
-    discarded batches"); the CDK's own destinations grant more."""
-    if hasattr(place, "queue_arn"):
-        queue = cast(sqs.IQueue, place)
+def grant_delivery(
+    destination: sqs.IQueue | s3.IBucket, function: iam.IGrantable
+) -> list[iam.Grant]:
+    """Grants only what Lambda needs (Lambda Developer Guide, "Retaining discarded batches")."""
+    if hasattr(destination, "queue_arn"):
+        queue = cast(sqs.IQueue, destination)
         grants = [queue.grant(function, "sqs:SendMessage")]
         key = queue.encryption_master_key
     else:
-        bucket = place
+        bucket = destination
         grants = [
             iam.Grant.add_to_principal(
                 grantee=function,
@@ -92,7 +108,9 @@ def grant_telling(place: sqs.IQueue | s3.IBucket, function: iam.IGrantable) -> l
                 conditions={"StringEquals": {"s3:ResourceAccount": Aws.ACCOUNT_ID}},
             )
             for action, arn in (
-                ("s3:PutObject", bucket.arn_for_objects("aws/lambda/*")),
+                # Lambda writes below aws/lambda/, but is reported to reject a mapping whose
+                # permission is limited to that prefix.
+                ("s3:PutObject", bucket.arn_for_objects("*")),
                 ("s3:ListBucket", bucket.bucket_arn),
             )
         ]
@@ -102,5 +120,7 @@ def grant_telling(place: sqs.IQueue | s3.IBucket, function: iam.IGrantable) -> l
     return grants
 
 
-def arn_of(place: sqs.IQueue | s3.IBucket) -> str:
-    return cast(str, getattr(place, "queue_arn", None) or getattr(place, "bucket_arn", None))
+def arn_of(destination: sqs.IQueue | s3.IBucket) -> str:
+    return cast(
+        str, getattr(destination, "queue_arn", None) or getattr(destination, "bucket_arn", None)
+    )

@@ -30,14 +30,14 @@ INSTALLER_NOTES = frozenset({"RECORD", "INSTALLER", "REQUESTED", "direct_url.jso
 
 
 class BundleError(RuntimeError):
-    """The layer could not be filled, or what pip brought must not be in it."""
+    """A layer could not be built."""
 
 
 def install(requirements: Path, target: Path) -> None:
     """Raises ``BundleError`` if this Python has no pip or pip fails."""
     if importlib.util.find_spec("pip") is None:
         raise BundleError(
-            f"the dependencies layer is filled with pip, which {sys.executable} does not have: "
+            "building the dependencies layer requires pip, which is not installed: "
             f"run `{sys.executable} -m ensurepip`"
         )
     command = [sys.executable, "-m", "pip", *INSTALL_ARGUMENTS]
@@ -54,7 +54,9 @@ def clean(target: Path) -> None:
     """
     compiled = sorted(compiled_files(target))
     if compiled:
-        raise BundleError(f"compiled files in the layer: {', '.join(map(str, compiled))}")
+        raise BundleError(
+            f"the layer must be pure Python, got compiled files: {', '.join(map(str, compiled))}"
+        )
     shutil.rmtree(target / "bin", ignore_errors=True)  # scripts; their first line names this Python
     for cache in list(target.rglob("__pycache__")):
         shutil.rmtree(cache)

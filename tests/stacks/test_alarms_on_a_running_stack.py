@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
-from shardlane.load import POISON, LoadPlan, Planned
+from shardlane.measurement.load import POISON, LoadPlan, Planned
 from shardlane.parking.redrive import redrive_event
 from shardlane_lab.aws.sandbox import LOCAL_REGION, system_wall_ms
 from shardlane_lab.aws.services import local_client

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -350,30 +349,3 @@ def test_a_consumers_name_is_one_that_the_lot_takes() -> None:
 
     with pytest.raises(ValueError, match=r"consumer is 'b#c'; allowed: 1 to 100 of"):
         LotPart(None, "b#c")  # type: ignore[arg-type]
-
-
-def test_the_example_attaches_a_function_in_under_30_lines(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    import runpy
-    import shutil
-
-    from aws_cdk import App
-
-    shutil.copytree(
-        ROOT / "stacks" / "constructs",
-        tmp_path / "shardlane_cdk",
-        ignore=shutil.ignore_patterns("__pycache__"),
-    )
-    monkeypatch.syspath_prepend(str(tmp_path))
-    path = ROOT / "examples" / "existing_stream" / "app.py"
-    build = runpy.run_path(str(path))["build"]
-    app = App(outdir=str(tmp_path / "out"), analytics_reporting=False)
-    build(app)
-    app.synth()
-    for name in [name for name in sys.modules if name.split(".")[0] == "shardlane_cdk"]:
-        del sys.modules[name]
-    mapping = _mapping(CloudAssembly(tmp_path / "out"))
-    assert mapping.properties["EventSourceArn"] == STREAM_ARN
-    code = [line for line in path.read_text("utf-8").splitlines() if line.strip()]
-    assert len(code) < 30

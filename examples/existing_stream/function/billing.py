@@ -1,7 +1,6 @@
-"""Bills orders, each customer's in order.
+"""Bills each customer's orders in sequence.
 
-Moved from Powertools' BatchProcessor: only the processor is another one. `KeyedConsumer` sets the
-variables that say what becomes of a record that fails.
+`KeyedConsumer` sets the environment variables that select the failure policy and parking table.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The variables that `KeyedConsumer` sets in the deployed function; no such table is needed."""
+"""Sets the variables that `KeyedConsumer` provides. Tests keep the parking table in memory."""
 
 import os
 

@@ -1,0 +1,55 @@
+"""Reads ``cdk.json`` without loading the CDK, so that a mistake is reported immediately."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from stacks.errors import ConfigFileError
+
+MAX_MIB = 16
+MAX_DEPTH = 100
+
+
+def read_context(path: Path) -> dict[str, Any]:
+    """Accepts UTF-8, UTF-16 and UTF-32, with or without a BOM. Raises ``ConfigFileError``."""
+    too_deep = ConfigFileError(f"{path}: values must be nested at most {MAX_DEPTH} levels deep")
+    data = _read(path)
+    try:
+        config = json.loads(data)
+    except json.JSONDecodeError as error:
+        raise ConfigFileError(
+            f"{path}:{error.lineno}: invalid JSON at column {error.colno}: {error.msg}"
+        ) from None
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ConfigFileError(f"{path}:{line}: the file must be UTF-8 or UTF-16 text") from None
+    except RecursionError:
+        raise too_deep from None
+    except ValueError as error:  # an integer with thousands of digits
+        raise ConfigFileError(f"{path}: invalid JSON: {error}") from None
+    if _is_deeper(config, MAX_DEPTH):
+        raise too_deep
+    context = config.get("context") if isinstance(config, dict) else None
+    if not isinstance(context, dict):
+        raise ConfigFileError(f'{path}: the file must be a JSON object with a "context" object')
+    return context
+
+
+def _read(path: Path) -> bytes:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_MIB * 2**20 + 1)
+    except OSError as error:
+        raise ConfigFileError(f"{path}: {error.strerror}") from None
+    if len(data) > MAX_MIB * 2**20:
+        raise ConfigFileError(f"{path}: the file must be at most {MAX_MIB} MiB")
+    return data
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    if not isinstance(value, dict | list):
+        return False
+    children = value.values() if isinstance(value, dict) else value
+    return levels == 0 or any(_is_deeper(each, levels - 1) for each in children)

@@ -1,0 +1,66 @@
+"""Keeps deprecated parts of the construct API working."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import warnings
+from collections.abc import Callable
+from typing import Any, TypeVar, cast
+
+from aws_cdk import aws_iam as iam
+from pydantic import BaseModel
+
+Model = TypeVar("Model", bound=type[BaseModel])
+Init = TypeVar("Init", bound=Callable[..., None])
+
+
+def _warn(old: str, new: str, stacklevel: int = 3) -> None:
+    warnings.warn(f"{old} is deprecated; use {new}", DeprecationWarning, stacklevel=stacklevel)
+
+
+class SeparateGrants:
+    """The former grants of ``ParkingLot``. A consumer now both parks and redrives."""
+
+    grant: Callable[..., list[iam.Grant]]
+
+    def grant_park(self, grantee: iam.IGrantable) -> list[iam.Grant]:
+        _warn("ParkingLot.grant_park()", "ParkingLot.grant()")
+        return self.grant(grantee)
+
+    def grant_redrive(self, grantee: iam.IGrantable) -> list[iam.Grant]:
+        _warn("ParkingLot.grant_redrive()", "ParkingLot.grant()")
+        return self.grant(grantee)
+
+
+def accepts_topic(make_props: Callable[..., object]) -> Callable[[Init], Init]:
+    """Accepts ``StreamAlarms`` without ``props``, and keeps the alarm names of that call."""
+
+    def decorate(init: Init) -> Init:
+        @functools.wraps(init)
+        def wrapper(*args: Any, **kwargs: Any) -> None:
+            if "props" not in kwargs:
+                new = 'props=AlarmProps(topic=..., name_prefix="")'
+                _warn("StreamAlarms(topic=...)", new, stacklevel=4)  # jsii adds a frame
+                kwargs["props"] = make_props(topic=kwargs.pop("topic", None), name_prefix="")
+            init(*args, **kwargs)
+
+        signature = inspect.signature(init)
+        topic = inspect.Parameter("topic", inspect.Parameter.KEYWORD_ONLY, default=None)
+        parameters = [*signature.parameters.values(), topic]
+        cast(Any, wrapper).__signature__ = signature.replace(parameters=parameters)
+        return cast(Init, wrapper)
+
+    return decorate
+
+
+def with_dataclass_fields(model: Model) -> Model:
+    """Lets ``dataclasses.replace``, ``asdict`` and ``fields`` accept a Pydantic model."""
+    fields = [(name, each.annotation, each.default) for name, each in model.model_fields.items()]
+    twin: Any = dataclasses.make_dataclass(
+        model.__name__, fields, frozen=True, kw_only=True, repr=False
+    )
+    for name in ("__dataclass_fields__", "__dataclass_params__"):
+        setattr(model, name, getattr(twin, name))
+    return model

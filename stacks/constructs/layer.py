@@ -1,0 +1,130 @@
+"""A Lambda layer built from the packages installed in the current Python environment."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+from typing import cast
+
+from aws_cdk import Stage
+from aws_cdk import aws_lambda as lambda_
+from constructs import Construct
+
+from .pip_install import COMPILED_SUFFIXES, INSTALLER_NOTES, BundleError
+
+POWERTOOLS = "aws-lambda-powertools"
+MIN_PYTHON_MINOR = 11
+
+Files = dict[Path, Path]
+"""Maps a path below the layer's ``python`` folder to the installed file."""
+
+
+class ShardlaneLayer(lambda_.LayerVersion):
+    """A Lambda layer that contains shardlane and Powertools for AWS Lambda.
+
+    The packages are copied from the Python environment that runs the CDK app, so you deploy the
+    versions that you tested. Synthesis needs no Docker, pip or network access. The layer is pure
+    Python and works on both architectures with Python 3.11 or later.
+
+    Args:
+        scope: The parent construct.
+        construct_id: The ID of the construct.
+        with_powertools: Set to `False` if the function already has Powertools. The layer never
+            contains Powertools' optional dependencies, such as Pydantic or the X-Ray SDK.
+
+    Raises:
+        RuntimeError: A package is not installed, or its files cannot be copied to Lambda.
+
+    Example:
+        ```python
+        function.add_layers(ShardlaneLayer(stack, "Shardlane"))
+        ```
+    """
+
+    def __init__(
+        self, scope: Construct, construct_id: str, *, with_powertools: bool = True
+    ) -> None:
+        files = _shardlane_files() | (_distribution_files(POWERTOOLS) if with_powertools else {})
+        # With `cdk synth --no-staging` the asset refers to this folder, so it must not be deleted.
+        name = "shardlane-powertools-layer" if with_powertools else "shardlane-layer"
+        folder = Path(cast(Stage, Stage.of(scope)).outdir).resolve() / name
+        _copy(files, folder / "python")
+        super().__init__(
+            scope,
+            construct_id,
+            code=lambda_.Code.from_asset(str(folder)),
+            compatible_runtimes=_runtimes(),
+            description="shardlane: Kinesis batches by partition key",
+        )
+
+
+def _shardlane_files() -> Files:
+    """Uses the import path because an editable installation does not list its source files."""
+    spec = find_spec("shardlane")
+    if spec is None or spec.origin is None:
+        raise _not_installed("shardlane")
+    package = Path(spec.origin).parent
+    sources = [*package.rglob("*.py"), *package.glob("py.typed")]
+    return {path.relative_to(package.parent): path for path in sources}
+
+
+def _distribution_files(name: str) -> Files:
+    """Returns the files of a distribution and of its required dependencies, with their licenses."""
+    try:
+        distribution = metadata.distribution(name)
+    except metadata.PackageNotFoundError:
+        raise _not_installed(name) from None
+    files = {
+        Path(path): Path(path.locate())
+        for path in distribution.files or ()
+        if _is_portable(Path(path))
+    }
+    suffixes = {suffix for path in files for suffix in path.suffixes}
+    if ".py" not in suffixes or suffixes & COMPILED_SUFFIXES:
+        raise BundleError(
+            f"ShardlaneLayer cannot copy {name} because it was not installed from a pure Python "
+            "wheel. Reinstall it, or pass with_powertools=False and provide Powertools separately."
+        )
+    for requirement in distribution.requires or ():
+        if not re.search(r";.*\bextra\b", requirement):
+            files |= _distribution_files(re.split(r"[^\w.-]", requirement, maxsplit=1)[0])
+    return files
+
+
+def _is_portable(path: Path) -> bool:
+    """Excludes scripts, bytecode and installer records, which differ between machines."""
+    return (
+        not path.is_absolute()
+        and path.parts[0] not in ("..", "bin")
+        and path.suffix != ".pyc"
+        and path.name not in INSTALLER_NOTES
+    )
+
+
+def _not_installed(name: str) -> BundleError:
+    return BundleError(
+        f"ShardlaneLayer requires {name}, which is not installed for {sys.executable}"
+    )
+
+
+def _copy(files: Files, target: Path) -> None:
+    if target.exists():
+        shutil.rmtree(target)
+    for relative, source in files.items():
+        path = target / relative
+        path.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, path)
+        path.chmod(0o644)  # Lambda reads the layer as another user, whatever the local umask is.
+
+
+def _runtimes() -> list[lambda_.Runtime]:
+    """The CDK rejects a function whose runtime is not listed, so include all that it knows."""
+    return [
+        getattr(lambda_.Runtime, name)
+        for name in dir(lambda_.Runtime)
+        if (match := re.fullmatch(r"PYTHON_3_(\d+)", name)) and int(match[1]) >= MIN_PYTHON_MINOR
+    ]

@@ -1,0 +1,125 @@
+"""The validated settings of a Kinesis event source mapping."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from .compat import with_dataclass_fields
+from .validation import Validated
+
+ENDLESS_AGE_S = -1
+PARK_RETRIES = 2_000
+"""Consecutive retries without progress. A six-hour outage uses about 1,350."""
+MIN_RECOMMENDED_PARK_RETRIES = 250
+"""Enough for a one-hour outage."""
+MIN_PARK_RETRIES = 100
+BOUNDED_RETRIES = 10
+BOUNDED_AGE_S = 3_600
+
+
+class Policy(StrEnum):
+    """What happens to a record that keeps failing. These are the values of `FAILURE_POLICY`."""
+
+    PARK = "park"
+    """Store the record and later records with the same key. Other keys continue."""
+    STOP = "stop"
+    """Report the record as failed. The shard is blocked while Lambda retries it."""
+    DROP = "drop"
+    """Log the failure and discard the record."""
+
+
+class MappingSettings(Validated):
+    """The ranges are those of Lambda's CreateEventSourceMapping API."""
+
+    batch_size: Annotated[int, Field(ge=1, le=10_000)] = 100
+    batching_window_s: Annotated[int, Field(ge=0, le=300)] = 0
+    parallelization_factor: Annotated[int, Field(ge=1, le=10)] = 1
+    starting_position: Literal["LATEST", "TRIM_HORIZON", "AT_TIMESTAMP"] = "TRIM_HORIZON"
+    starting_timestamp_s: int | None = None
+    retry_attempts: Annotated[int | None, Field(ge=0, le=10_000)] = None
+    max_record_age_s: Annotated[int | None, Field(ge=-1, le=604_800)] = None
+    bisect_on_error: bool = True
+
+    @model_validator(mode="after")
+    def _check_start(self) -> Self:
+        at_timestamp = self.starting_position == "AT_TIMESTAMP"
+        if at_timestamp and self.starting_timestamp_s is None:
+            raise ValueError("starting_position AT_TIMESTAMP requires starting_timestamp_s")
+        if not at_timestamp and self.starting_timestamp_s is not None:
+            raise ValueError(
+                "starting_position must be AT_TIMESTAMP when starting_timestamp_s is set, "
+                f"got {self.starting_position!r}"
+            )
+        return self
+
+
+@with_dataclass_fields
+class MappingProps(MappingSettings):
+    """The failure policy and event source mapping settings of a `KeyedConsumer`.
+
+    With `PARK`, only an outage uses up retries, and record age is unlimited so that Lambda does
+    not discard a backlog. With `STOP` and `DROP`, retries and age are both limited so that one
+    record cannot block its shard until later records expire.
+
+    Attributes:
+        policy (Policy): What happens to a record that keeps failing. Default: `PARK`.
+        batch_size (int): The maximum records per batch, 1 to 10,000. Default: 100.
+        batching_window_s (int): How long Lambda waits to fill a batch, 0 to 300. Default: 0.
+        parallelization_factor (int): Concurrent batches per shard, 1 to 10. Default: 1.
+        starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`.
+            CloudFormation cannot change it on an existing mapping.
+        starting_timestamp_s (int): The start time for `AT_TIMESTAMP`, in Unix seconds.
+        retry_attempts (int): With `PARK`, 100 to 10,000 (default 2,000; a warning below 250).
+            Otherwise 0 to 10,000 (default 10).
+        max_record_age_s (int): With `PARK`, -1 (unlimited). Otherwise 60 to 604,800
+            (default 3,600).
+        bisect_on_error (bool): Whether Lambda splits a failed batch. This isolates a record that
+            crashes the process so that it can be parked. Default: `True`.
+
+    Raises:
+        ValueError: A setting is unknown, out of range or incompatible with the policy.
+
+    Example:
+        ```python
+        MappingProps(batch_size=500, parallelization_factor=2)
+        ```
+    """
+
+    policy: Annotated[Policy, Field(strict=False)] = Policy.PARK
+
+    @model_validator(mode="after")
+    def _check_policy(self) -> Self:
+        parks = self.policy is Policy.PARK
+        if parks and self.age_s != ENDLESS_AGE_S:
+            raise ValueError(
+                f"max_record_age_s must be -1 (unlimited) with policy park, got {self.age_s}. "
+                "With an age limit, Lambda can discard records that were never processed."
+            )
+        if parks and self.retries < MIN_PARK_RETRIES:
+            raise ValueError(
+                f"retry_attempts must be an integer from {MIN_PARK_RETRIES} to 10000 with policy "
+                f"park, got {self.retries}"
+            )
+        if not parks and self.age_s < 60:
+            raise ValueError(
+                "max_record_age_s must be an integer from 60 to 604800 with policy "
+                f"{self.policy}, got {self.age_s}"
+            )
+        return self
+
+    @property
+    def retries(self) -> int:
+        """The value of `retry_attempts`, or the default for the policy."""
+        if self.retry_attempts is not None:
+            return self.retry_attempts
+        return PARK_RETRIES if self.policy is Policy.PARK else BOUNDED_RETRIES
+
+    @property
+    def age_s(self) -> int:
+        """The value of `max_record_age_s`, or the default for the policy."""
+        if self.max_record_age_s is not None:
+            return self.max_record_age_s
+        return ENDLESS_AGE_S if self.policy is Policy.PARK else BOUNDED_AGE_S

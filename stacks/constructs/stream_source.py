@@ -1,0 +1,57 @@
+"""The source that a consumer reads: a stream or one of its enhanced fan-out consumers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import cast
+
+from aws_cdk import aws_iam as iam
+from aws_cdk import aws_kinesis as kinesis
+
+# Lambda Developer Guide, "Process Amazon Kinesis Data Streams records with Lambda". ListStreams is
+# included because Lambda names it when it validates the role of a new mapping.
+READ_STREAM = [
+    "kinesis:DescribeStream",
+    "kinesis:DescribeStreamSummary",
+    "kinesis:GetRecords",
+    "kinesis:GetShardIterator",
+    "kinesis:ListShards",
+    "kinesis:ListStreams",
+]
+# These need the consumer's ARN. Stream.grant_read puts them on the stream, with no effect.
+READ_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:SubscribeToShard"]
+
+
+@dataclass(frozen=True, slots=True)
+class StreamSource:
+    stream: kinesis.IStream
+    consumer: kinesis.IStreamConsumer | None = None
+    """The enhanced fan-out consumer, or ``None`` for shared throughput."""
+
+    @classmethod
+    def of(cls, source: kinesis.IStream | kinesis.IStreamConsumer) -> StreamSource:
+        if hasattr(source, "stream_consumer_arn"):
+            consumer = cast(kinesis.IStreamConsumer, source)
+            return cls(consumer.stream, consumer)
+        if not hasattr(source, "stream_arn"):
+            raise TypeError(
+                f"source must be a Kinesis stream or stream consumer construct, got {source!r}. "
+                "Use Stream.from_stream_arn() for an existing stream."
+            )
+        return cls(source)
+
+    @property
+    def arn(self) -> str:
+        return self.consumer.stream_consumer_arn if self.consumer else self.stream.stream_arn
+
+    def grant_read(self, grantee: iam.IGrantable) -> list[iam.Grant]:
+        reads = [(READ_STREAM, self.stream.stream_arn)]
+        if self.consumer is not None:
+            reads.append((READ_CONSUMER, self.consumer.stream_consumer_arn))
+        grants = [
+            iam.Grant.add_to_principal(grantee=grantee, actions=actions, resource_arns=[arn])
+            for actions, arn in reads
+        ]
+        if self.stream.encryption_key is not None:  # The AWS managed key needs no grant.
+            grants.append(self.stream.encryption_key.grant_decrypt(grantee))
+        return grants

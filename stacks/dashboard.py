@@ -1,0 +1,129 @@
+"""The dashboard that compares the consumers of a stage."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from aws_cdk import CfnOutput, Stack
+from aws_cdk import aws_cloudwatch as cloudwatch
+from aws_cdk import aws_s3 as s3
+from aws_cdk import aws_sqs as sqs
+
+from stacks.constructs.alarms import AlarmGroup
+from stacks.constructs.dashboard import (
+    SectionedDashboard,
+    failure_graphs,
+    graph,
+    lag_graphs,
+    parking_graphs,
+    percentile_graph,
+    queue_graphs,
+    throttle_graphs,
+    throughput_graphs,
+)
+from stacks.constructs.metrics import PERIOD, Watched, metric, worker_metric
+from stacks.settings import StageSettings
+
+SUM, MAX, MIN = "Sum", "Maximum", "Minimum"
+WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
+    "Records per minute": (
+        ("RecordsRead", SUM, "read"),
+        ("RecordsHandled", SUM, "handled"),
+        ("RecordsParked", SUM, "parked"),
+        ("RecordsDropped", SUM, "dropped"),
+    ),
+    "Lag (ms)": (
+        ("Lag", MAX, "processing"),
+        ("MillisBehindLatest", MAX, "reading"),
+        ("CheckpointAge", MAX, "checkpoint age"),
+    ),
+    "Errors per minute": (
+        ("HandlerFailures", SUM, "handler failures"),
+        ("Retries", SUM, "retries"),
+        ("Throttles", SUM, "throttled reads"),
+        ("ReadErrors", SUM, "failed reads"),
+        ("LeasesLost", SUM, "leases lost"),
+        ("Gaps", SUM, "retention gaps"),
+    ),
+    "Records in memory": (
+        ("ChannelDepth", MAX, "queued"),
+        ("UnsettledRecords", MAX, "unsettled"),
+    ),
+    "Failing keys": (("KeysHeldUp", MAX, "blocked"),),
+    "Shards per worker": (
+        ("OwnedShards", MAX, "maximum owned"),
+        ("OwnedShards", MIN, "minimum owned"),
+        ("StalledShards", MAX, "stalled"),
+    ),
+}
+"""Each process publishes its own values, so a maximum is that of the worst process."""
+
+
+class StageDashboard(SectionedDashboard):
+    def __init__(
+        self,
+        stack: Stack,
+        settings: StageSettings,
+        *,
+        name: str,
+        consumers: Mapping[str, Watched],
+        fan_out: Sequence[str],
+        on_failure: sqs.IQueue | s3.IBucket,
+        worker: str | None,
+    ) -> None:
+        """``consumers`` maps the functions' labels to their metrics, the standard one first.
+        ``fan_out`` names all stream consumers. The stack's alarms must already exist."""
+        alarms = [each for each in stack.node.find_all() if isinstance(each, AlarmGroup)]
+        super().__init__(stack, "Dashboard", name=name, alarms=alarms)
+        watched = list(consumers.values())
+        stream = watched[0].stream_name
+        self._section(
+            "Latency",
+            *(_latency_graph(settings, label) for label in consumers),
+            *lag_graphs(stream, watched, fan_out),
+        )
+        self._section("Throughput", *throughput_graphs(stream, watched))
+        self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
+        self._section(
+            "Failures",
+            *(widget for each in watched for widget in failure_graphs(each)),
+            *queue_graphs(on_failure),
+        )
+        self._section("Parking lot", *parking_graphs(watched))
+        memory_mb = [settings.standard.memory_mb, settings.efo.memory_mb]
+        self._section("Cost", _cost_graph(watched, memory_mb))
+        if worker is not None:
+            self._section("Workers", *_worker_graphs(stream, worker))
+        CfnOutput(stack, "DashboardName", value=name)
+
+
+def _latency_graph(settings: StageSettings, label: str) -> cloudwatch.GraphWidget:
+    dimensions = {"service": settings.service_name, "label": label}
+    latency = metric(settings.metrics_namespace, "ArrivalToReceive", dimensions)
+    return percentile_graph(f"Arrival to receive (ms): {label}", latency)
+
+
+def _cost_graph(consumers: Sequence[Watched], memory_mb: Sequence[int]) -> cloudwatch.GraphWidget:
+    lines = [
+        cloudwatch.MathExpression(
+            expression=f"duration{number} / 1000 * {memory} / 1024",
+            using_metrics={f"duration{number}": each.of_function("Duration")},
+            label=each.consumer,
+            period=PERIOD,
+        )
+        for number, (each, memory) in enumerate(zip(consumers, memory_mb, strict=True))
+    ]
+    return graph("GB-seconds per minute", lines)
+
+
+def _worker_graphs(stream: str, application: str) -> list[cloudwatch.GraphWidget]:
+    return [
+        graph(
+            title,
+            [
+                worker_metric(name, stream, application, label=label, statistic=statistic)
+                for name, statistic, label in lines
+            ],
+        )
+        for title, lines in WORKER_GRAPHS.items()
+    ]
