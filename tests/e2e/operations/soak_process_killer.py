@@ -1,4 +1,4 @@
-"""A record that kills its process, under ``shardlane-lab up`` in real time with default settings."""
+"""A record that kills its process, under ``shardlane-lab up`` in real time."""
 
 import json
 import subprocess
