@@ -76,8 +76,8 @@ def dynamodb_store() -> Iterator[DynamoDBParkingStore]:
 def wipe(store: DynamoDBParkingStore) -> None:
     """Empties both tables and the bucket: cheaper than making them anew for every test."""
     for table, keys in TABLES.items():
-        pages = store._client.get_paginator("scan").paginate(TableName=table)
+        pages = store._table.client.get_paginator("scan").paginate(TableName=table)
         for item in [item for page in pages for item in page["Items"]]:
-            store._client.delete_item(TableName=table, Key={key: item[key] for key in keys})
-    for each in store._s3.list_objects_v2(Bucket=BUCKET).get("Contents", []):
-        store._s3.delete_object(Bucket=BUCKET, Key=each["Key"])
+            store._table.client.delete_item(TableName=table, Key={key: item[key] for key in keys})
+    for each in store._payloads._s3.list_objects_v2(Bucket=BUCKET).get("Contents", []):
+        store._payloads._s3.delete_object(Bucket=BUCKET, Key=each["Key"])

@@ -17,11 +17,10 @@ from botocore.exceptions import (
 from shardlane import ParkingError, ParkingLot, Record
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.dynamodb_store import (
-    MOST_ITEM_PAYLOAD_BYTES,
     DynamoDBParkingStore,
 )
 from shardlane.parking.lot import OpenLot, Settled
-from shardlane.parking.stores import Parked, StoredPayload
+from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload
 from tests.shardlane.parking.lots import (
     ALICE,
     BUCKET,
@@ -34,11 +33,11 @@ from tests.shardlane.parking.lots import (
 from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
 from tests.support.stepped_clock import SteppedClock
 
-LARGE = b"x" * (MOST_ITEM_PAYLOAD_BYTES + 1)
+LARGE = b"x" * (MAX_ITEM_PAYLOAD_BYTES + 1)
 
 
 def items(store: DynamoDBParkingStore) -> list[str]:
-    found = store._client.scan(TableName=TABLE)["Items"]
+    found = store._table.client.scan(TableName=TABLE)["Items"]
     return sorted(each["pk"]["S"].partition("#")[0] for each in found)
 
 
@@ -68,7 +67,7 @@ def test_the_largest_record_of_a_stream_can_be_parked(dynamodb: DynamoDBParkingS
 
 def test_a_payload_that_lacks_a_part_is_refused(dynamodb: DynamoDBParkingStore) -> None:
     large = dynamodb.fitted(parked(0, data=LARGE))
-    dynamodb._client.delete_item(
+    dynamodb._table.client.delete_item(
         TableName=TABLE, Key={"pk": {"S": f"part#{CONSUMER}#rev-0"}, "sk": {"S": "0001"}}
     )
     with pytest.raises(ParkingError, match="a part of"):
@@ -77,7 +76,7 @@ def test_a_payload_that_lacks_a_part_is_refused(dynamodb: DynamoDBParkingStore) 
 
 def in_bucket(store: DynamoDBParkingStore, body: bytes) -> Parked:
     """A record as earlier versions parked it when it was large."""
-    store._s3.put_object(Bucket=BUCKET, Key="old", Body=body)
+    store._payloads._s3.put_object(Bucket=BUCKET, Key="old", Body=body)
     stored = StoredPayload(BUCKET, "old", hashlib.sha256(LARGE).hexdigest())
     return parked(0, data=None, stored=stored)
 
@@ -89,7 +88,7 @@ def test_a_payload_of_an_earlier_version_is_read_and_deleted(
     dynamodb.park_first(parked_key(), parked(0))
     assert dynamodb.payload(record) == LARGE
     assert dynamodb.remove(record)
-    assert "Contents" not in dynamodb._s3.list_objects_v2(Bucket=BUCKET)
+    assert "Contents" not in dynamodb._payloads._s3.list_objects_v2(Bucket=BUCKET)
 
 
 def test_an_object_that_was_tampered_with_is_refused(dynamodb: DynamoDBParkingStore) -> None:
@@ -128,15 +127,15 @@ RECORD_BEFORE = {
 
 def test_versions_share_a_table_in_a_rolling_restart(dynamodb: DynamoDBParkingStore) -> None:
     for item in (KEY_BEFORE, RECORD_BEFORE):
-        dynamodb._client.put_item(TableName=TABLE, Item=item)
+        dynamodb._table.client.put_item(TableName=TABLE, Item=item)
     assert dynamodb.keys(CONSUMER) == [parked_key()]
     assert dynamodb.parked(CONSUMER, ALICE) == [parked(0)]
     dynamodb.remove(parked(0))
-    dynamodb._client.delete_item(TableName=TABLE, Key={k: KEY_BEFORE[k] for k in ("pk", "sk")})
+    dynamodb._table.client.delete_item(TableName=TABLE, Key={k: KEY_BEFORE[k] for k in ("pk", "sk")})
     dynamodb.park_first(parked_key(), parked(0))
     assert dynamodb.acquire(parked_key(), "me", 1_000, 5_000)
     record, found = sorted(
-        dynamodb._client.scan(TableName=TABLE)["Items"], key=lambda item: "ver" in item
+        dynamodb._table.client.scan(TableName=TABLE)["Items"], key=lambda item: "ver" in item
     )
     assert record == RECORD_BEFORE
     assert found == found | KEY_BEFORE
@@ -163,7 +162,7 @@ def test_the_owner_check_reads_the_lease_row(
     if item is not None:
         row = {"leaseKey": SHARD} | item
         typed = {name: {"S": value} for name, value in row.items()}
-        dynamodb._client.put_item(TableName=LEASES, Item=typed)
+        dynamodb._table.client.put_item(TableName=LEASES, Item=typed)
     dynamodb.park_first(parked_key(), parked(0), check)
     dynamodb.park_behind(CONSUMER, ALICE, [parked(1)], check)
     assert len(dynamodb.parked(CONSUMER, ALICE)) == (2 if owned else 0)
@@ -289,7 +288,7 @@ def test_a_payload_that_cannot_be_deleted_does_not_keep_its_record_in_the_lot(
 ) -> None:
     record = in_bucket(dynamodb, LARGE)
     dynamodb.park_first(parked_key(), parked(0))
-    monkeypatch.setattr(dynamodb, "_s3", Failing(client_error("SlowDown", 503)))
+    monkeypatch.setattr(dynamodb._payloads, "_s3", Failing(client_error("SlowDown", 503)))
     assert dynamodb.remove(record)
     assert dynamodb.parked(CONSUMER, ALICE) == []
 

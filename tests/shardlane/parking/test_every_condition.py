@@ -229,12 +229,12 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
 def test_on_a_table_the_contract_fails_without(name: str, dynamodb: DynamoDBParkingStore) -> None:
     operation, change, proof, prepared = STORE_CONDITIONS[name]
     store = prepared(dynamodb)
-    client, dynamodb._client = dynamodb._client, Loose(dynamodb._client, operation, change)
+    client, dynamodb._table.client = dynamodb._table.client, Loose(dynamodb._table.client, operation, change)
     try:
         with pytest.raises((AssertionError, KeyError)):
             proof(store)
     finally:
-        dynamodb._client = client
+        dynamodb._table.client = client
 
 
 def _unowned(name: str) -> Callable[..., Any]:
@@ -317,12 +317,12 @@ def test_reading_one_page_of_parked_keys_is_caught(dynamodb: DynamoDBParkingStor
                 return method
             return lambda **request: {"Items": method(**request)["Items"]}
 
-    client, dynamodb._client = dynamodb._client, OnePage(dynamodb._client, "", one_page)
+    client, dynamodb._table.client = dynamodb._table.client, OnePage(dynamodb._table.client, "", one_page)
     try:
         with pytest.raises(AssertionError):
             contract.test_every_page_of_parked_keys_is_read(dynamodb)
     finally:
-        dynamodb._client = client
+        dynamodb._table.client = client
 
 
 def test_reads_that_are_not_consistent_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from shardlane import ParkingLot, Record
 from shardlane.clock import SystemClock
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import BEHIND, LostOwnership, OpenLot, Settled
-from shardlane.parking.stores import MOST_BEHIND_BYTES, Behind, First, MemoryParkingStore
+from shardlane.parking.stores import MAX_TRANSACTION_BYTES, Behind, First, MemoryParkingStore
 from tests.shardlane.parking.hooked_store import Outage
 from tests.shardlane.parking.lots import ALICE, CONSUMER
 from tests.support.entries import SHARD, sequence
@@ -41,7 +41,7 @@ def places(store: MemoryParkingStore) -> list[str]:
 def test_parks_first_and_then_behind() -> None:
     store = MemoryParkingStore()
     assert opened(store).park_first(record(0), "boom", 3) is First.PARKED
-    assert opened(store).parked_keys() == {"alice"}
+    assert opened(store).first_page().keys.keys() == {"alice"}
     settled = opened(store).park_behind([record(1), record(2)])
     assert settled == Settled(indexes=(0, 1), lifted=False)
     lot = store.parked(CONSUMER, ALICE)
@@ -80,7 +80,7 @@ def test_replays_are_settled_even_if_the_key_was_lifted_meanwhile() -> None:
 def test_a_transaction_takes_as_many_bytes_as_fit_and_at_least_one_record() -> None:
     store = MemoryParkingStore()
     opened(store).park_first(record(0), "boom", 3)
-    half = b"x" * (MOST_BEHIND_BYTES // 2)
+    half = b"x" * (MAX_TRANSACTION_BYTES // 2)
     records = [record(1, data=half), record(2, data=half), record(3, data=b"x")]
     assert opened(store).park_behind(records) == Settled(indexes=(0, 1), lifted=False)
     too_large = [record(4, data=half * 3), record(5)]
@@ -108,7 +108,7 @@ def test_park_behind_is_repeated_until_the_store_answers(failure: str) -> None:
 def test_patience_ends_with_the_deadline() -> None:
     outage, clock = Outage(keys=10**6), SteppedClock()
     with pytest.raises(StoreUnavailable, match="throttled"):
-        opened(outage.store, clock, until_s=clock.now_s + 20).parked_keys()
+        opened(outage.store, clock, until_s=clock.now_s + 20).first_page()
     assert 15 < sum(clock.slept_s) < 20
 
 
@@ -122,7 +122,7 @@ def test_another_end_of_patience() -> None:
 
 def test_who_lost_the_lease_is_told() -> None:
     store = MemoryParkingStore(owns=lambda check: False)
-    late = opened(store, owner={"TableName": "leases"})
+    late = opened(store, owner_check=lambda shard_id: {"TableName": "leases"})
     with pytest.raises(LostOwnership):
         late.park_first(record(0), "boom", 1)
     with pytest.raises(LostOwnership):
@@ -137,13 +137,13 @@ def test_a_store_that_hangs_is_left_in_time() -> None:
     class Silent(MemoryParkingStore):
         blocking = True
 
-        def keys(self, consumer: str) -> Any:
+        def keys(self, *args) -> Any:
             silence.wait()
 
     clock = SystemClock()
     begun_s = clock.monotonic_s()
-    with pytest.raises(StoreUnavailable, match="did not answer in the time that is left"):
-        opened(Silent(), clock, until_s=begun_s + 0.05).parked_keys()  # type: ignore[arg-type]
+    with pytest.raises(StoreUnavailable, match="did not respond before the deadline"):
+        opened(Silent(), clock, until_s=begun_s + 0.05).first_page()  # type: ignore[arg-type]
     assert clock.monotonic_s() - begun_s < 0.5
     silence.set()
 
@@ -151,5 +151,5 @@ def test_a_store_that_hangs_is_left_in_time() -> None:
 def test_who_comes_again_by_itself_tries_once() -> None:
     outage = Outage(keys=1)
     with pytest.raises(StoreUnavailable):
-        opened(outage.store, until_s=None).parked_keys()
-    assert opened(outage.store, until_s=None).parked_keys() == set()
+        opened(outage.store, until_s=None).first_page()
+    assert opened(outage.store, until_s=None).first_page().keys.keys() == set()

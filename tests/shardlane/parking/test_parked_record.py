@@ -9,13 +9,11 @@ from hypothesis import strategies as st
 
 from shardlane import ParkingLot, Record, SettingsError
 from shardlane.event import EventRecords
+from shardlane.parking.records import UNKNOWN, parked_of, place_of
 from shardlane.parking.stores import (
-    UNKNOWN,
     MemoryParkingStore,
     Parked,
     key_hash,
-    parked_of,
-    place_of,
 )
 from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
 from tests.support.packed import packed

@@ -25,9 +25,6 @@ def is_transient(response: Mapping[str, Any]) -> bool:
     return status >= 500 or any(re.search(_TRANSIENT_CODES, code) for code in codes)
 
 
-is_passing = is_transient
-
-
 class ShardlaneError(Exception):
     """The base class of the errors that shardlane raises."""
 
@@ -46,6 +43,13 @@ class BadRecord(ShardlaneError, ValueError):
 
 class HandlerTimeout(ShardlaneError):
     """A handler was still running at the invocation's deadline. This is not an outage."""
+
+
+class ProcessCrashed(ShardlaneError):
+    """The process repeatedly ended during this record's handler, for example out of memory."""
+
+    def __init__(self, message: str = "the process ended while it handled this record") -> None:
+        super().__init__(message)
 
 
 class ParkingError(ShardlaneError):

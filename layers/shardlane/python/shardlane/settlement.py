@@ -2,156 +2,251 @@
 
 from __future__ import annotations
 
+import math
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+import time  # SHIM
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
 
+from shardlane.credit import Credit
+from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
 from shardlane.policy import Action, Drop, Policies, Verdict
 from shardlane.record import Record
 
 if TYPE_CHECKING:
-    from shardlane.parking.lot import OpenLot, Settled
+    from shardlane.parking.keys import ParkedKey
+    from shardlane.parking.lot import Lookup, OpenLot, Settled
+
+LATE_MS = 30_000
+"""A record that is alone in its batch and older than this may have been isolated by bisecting."""
+MAX_CRASHES = 2
+"""After this many attempts that never ended, a record is parked without another one."""
+DRAIN_FACTOR = 2
+"""A batch redrives this many records of a flowing key for each one that it parks."""
+RECOUNT_S = 1.0
+"""How long a count of the parked keys is used for ``max_parked_keys``."""
 
 
-def most_failing_keys(keys: int) -> float:
-    """How many of so many keys may fail before it looks like an outage."""
-    return max(5, 0.3 * keys)
+class KeySet(Protocol):
+    """The keys that a caller knows or assumes to be parked."""
+
+    def add(self, key: str, /) -> None: ...
+    def discard(self, key: str, /) -> None: ...
+    def __contains__(self, key: str, /) -> bool: ...
+    def __len__(self) -> int: ...
 
 
-class FailingKeys:
-    """Counts the keys of one invocation that failed for good: an outage is not poison."""
-
-    def __init__(self, keys: Sequence[str], most: int | None) -> None:
-        """``most``: how many may fail; default a share of all."""
-        self._keys = keys
-        self._most: float | None = most
-        self._failing: set[str] = set()
-
-    def admits(self, key: str) -> bool:
-        """Whether one more key may be given up on."""
-        if self._most is None:
-            self._most = most_failing_keys(len(set(self._keys)))
-        self._failing.add(key)
-        return len(self._failing) <= self._most
+def is_late(record: Record, now_ms: float) -> bool:
+    """Return whether attempts must be counted if this record is alone in its batch."""
+    try:
+        return now_ms - record.arrival_ms > LATE_MS
+    except BadRecord:
+        return True
 
 
-@dataclass(eq=False, slots=True)
 class Settlement:
-    """What is decided around a handler call: whether it is made, and what its failure means.
+    """Decides whether a handler is called, and what its failure means.
 
-    There is one for each batch, or for each subscription; several threads may use it.
+    There is one per batch or subscription, and several threads may share it. Methods that use the
+    parking lot block, and raise its ``ParkingError``.
+
+    Args:
+        draw: Returns a random number in [0, 1).
+        credit: The credit of the process, which outlives a batch.
+        parked_keys: The keys whose records are parked instead of handled.
+        window_s: The period to which ``max_new_keys`` applies; by default the whole lifetime.
     """
 
-    policies: Policies
-    lot: OpenLot | None
-    admits: Callable[[str], bool]
-    """Whether one more key may be given up on, or so many fail that it looks like an outage."""
-    draw: Callable[[], float]
-    """Random in [0, 1)."""
-    parked_keys: set[str] = field(default_factory=set)
-    """Their records are parked, not handled."""
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    def __init__(
+        self,
+        policies: Policies,
+        lot: OpenLot | None,
+        admits: object = None,  # SHIM
+        draw: Callable[[], float] = lambda: 0.5,
+        credit: Credit | None = None,
+        parked_keys: KeySet | None = None,
+        window_s: float | None = None,
+    ) -> None:
+        self.policies = policies
+        self.lot = lot
+        self.draw = draw
+        credit = credit or Credit(time.monotonic)  # SHIM
+        self.credit = credit
+        self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
+        self._lock = threading.Lock()
+        self._window_s = math.inf if window_s is None else window_s
+        self._window_end_s = -math.inf
+        self._new_keys: set[str] = set()
+        self._found: Lookup | None = None
+        self._quotas: dict[ParkedKey, int] = {}
+        self._table_count = 0
+        self._recount_s = -math.inf
+
+    # --- before the handler -----------------------------------------------------------------
+
+    def look_up(self, keys: Iterable[str]) -> Lookup:
+        """Read which of a batch's keys are parked. No handler may start before this succeeds."""
+        assert self.lot is not None
+        found = self.lot.first_page()
+        if found.truncated:
+            found.keys |= self.lot.find(key for key in set(keys) if key not in found.keys)
+        for key in found.keys:
+            self.parked_keys.add(key)
+        self._found = found
+        return found
+
+    @property
+    def parked_count(self) -> int | None:
+        """The number of parked keys, if ``look_up`` has seen all of them."""
+        return None if self._found is None or self._found.truncated else len(self.parked_keys)
 
     def start(self, records: Sequence[Record]) -> Settled:
-        """Parks records of a parked key behind one another. Says which are in the lot now, and
-        whether the key was released meanwhile, so that the others are to be handled.
-
-        Asks the store, and raises its ``ParkingError``.
-        """
-        assert self.lot is not None  # only a policy with a lot parks keys
-        settled = self.lot.park_behind(records)
+        """Park records behind their parked key. If the result says that the key was lifted, the
+        remaining records must be handled."""
+        assert self.lot is not None  # Only a policy with a lot parks keys.
+        settled, key = self.lot.park_behind(records), records[0].order_key
+        seen = None if self._found is None else self._found.keys.get(key)
         if settled.lifted:
-            self.parked_keys.discard(records[0].order_key)
+            self.parked_keys.discard(key)
+        elif seen is not None and seen.flowing and seen.holder is None:
+            with self._lock:
+                self._quotas[seen] = self._quotas.get(seen, 0) + DRAIN_FACTOR * len(settled.indexes)
         return settled
 
-    def finish(
-        self, record: Record, error: Exception, attempts: int, *, last: bool = False
-    ) -> Verdict:
-        """What becomes of a record after its ``attempts``-th failed attempt; with ``last`` there
-        is no time for another one. After ``PARK`` and ``DROP`` it is settled.
-
-        Asks the store to park a record, and raises its ``ParkingError``.
-        """
+    def drain_quotas(self) -> dict[ParkedKey, int]:
+        """Return how many records of each flowing key to redrive after this batch."""
         with self._lock:
-            verdict = self.policies.judge(error, attempts, self.draw(), last=last)
-            if verdict.action in (Action.PARK, Action.DROP) and not isinstance(error, Drop):
-                verdict = self._unless_too_many_fail(record.order_key, verdict)
-        return self._park(record, verdict, attempts) if verdict.action is Action.PARK else verdict
+            return dict(self._quotas)
 
-    def _unless_too_many_fail(self, key: str, verdict: Verdict) -> Verdict:
-        lot = self.policies.lot
-        is_full = lot is not None and len(self.parked_keys) >= lot.max_parked_keys
-        if self.admits(key) and not (is_full and verdict.action is Action.PARK):
+    def begin_attempt(self, record: Record) -> Verdict | None:
+        """Count an attempt that may kill the process. Return None if the handler is to be
+        called, or the verdict on a record that has killed it too often."""
+        if not self._counts_attempts:
+            return None
+        assert self.lot is not None
+        try:
+            crashes = self.lot.count_attempt(record) - 1
+        except ParkingError:
+            return None  # A table that rejects writes must not block a healthy record.
+        if crashes < MAX_CRASHES:
+            return None
+        # A stale count must never lose a record, so it is parked even under a policy that drops.
+        verdict = Verdict(Action.PARK, self.policies.reason(ProcessCrashed()))
+        verdict = self._within_limits(record, verdict)
+        if verdict.action is Action.PARK:
+            verdict = self._park(record, verdict, crashes, "")
+        # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
+        self.end_attempt(record)
+        return verdict
+
+    def end_attempt(self, record: Record) -> None:
+        """Note that the process survived the attempt."""
+        if self._counts_attempts:
+            assert self.lot is not None
+            with suppress(ParkingError):
+                self.lot.clear_attempts(record)
+
+    @property
+    def _counts_attempts(self) -> bool:
+        return self.lot is not None and self.policies.of(ProcessCrashed()).action is not Action.STOP
+
+    # --- after the handler ------------------------------------------------------------------
+
+    def finish(
+        self,
+        record: Record,
+        error: Exception,
+        attempts: int,
+        *,
+        last: bool = False,
+        first_error: Exception | None = None,
+    ) -> Verdict:
+        """Decide on a record after its failed attempt number ``attempts``, and park it if that is
+        the verdict. ``last`` means that there is no time for another attempt."""
+        verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
+        if verdict.action is Action.RETRY:
+            if attempts == 1 and self.policies.is_outage(error):
+                self.credit.retrying(_record_id(record))
+        elif verdict.action is not Action.STOP and not isinstance(error, Drop):
+            verdict = self._within_limits(record, verdict)
+        if verdict.action is not Action.PARK:
             return verdict
-        return Verdict(
-            Action.STOP, f"many keys fail, so it stays: {verdict.reason}", too_many_fail=True
-        )
+        return self._park(record, verdict, attempts, self.policies.traceback(error, first_error))
 
-    def _park(self, record: Record, verdict: Verdict, attempts: int) -> Verdict:
-        # Here, not at the top: most functions never park.
+    def _within_limits(self, record: Record, verdict: Verdict) -> Verdict:
+        """Return the verdict to park or drop, or ``STOP`` if a limit forbids it."""
+        parks, lot = verdict.action is Action.PARK, self.policies.lot
+        max_parked = lot.max_parked_keys if parks and lot is not None else None
+        max_new = self.policies.max_new_keys
+        if max_parked is not None:
+            self._recount(max_parked)
+        with self._lock:
+            if max_parked is not None and self._table_count >= max_parked:
+                cause = f"max_parked_keys={max_parked} is reached"
+            elif max_new is not None and not self._admits_new_key(record.order_key, max_new):
+                cause = f"max_new_keys={max_new} is reached"
+            elif not self._pays(record, verdict):
+                cause = "too many keys are failing"
+            else:
+                self._table_count += parks
+                return verdict
+        reason = f"Not {'parked' if parks else 'dropped'}: {cause}. {verdict.reason}"
+        return verdict._replace(action=Action.STOP, reason=reason, too_many_fail=True)
+
+    def _recount(self, limit: int) -> None:
+        assert self.lot is not None
+        now_s = self.credit.now_s()
+        if now_s < self._recount_s:
+            return
+        count = self.parked_count
+        if count is None:
+            count = self.lot.count_keys(limit)
+        with self._lock:
+            if now_s >= self._recount_s:  # Otherwise another thread has counted meanwhile.
+                self._table_count, self._recount_s = count, self.credit.now_s() + RECOUNT_S
+
+    def _admits_new_key(self, key: str, limit: int) -> bool:
+        if (now_s := self.credit.now_s()) >= self._window_end_s:
+            self._new_keys.clear()
+            self._window_end_s = now_s + self._window_s
+        if len(self._new_keys) < limit:
+            self._new_keys.add(key)
+        return key in self._new_keys
+
+    def _pays(self, record: Record, verdict: Verdict) -> bool:
+        if self.policies.max_new_keys is not None and not verdict.outage:
+            return True  # The explicit limit alone sets the pace for bad records.
+        reversible = verdict.action is Action.PARK
+        return self.credit.spend(_record_id(record), outage=verdict.outage, reversible=reversible)
+
+    def _park(self, record: Record, verdict: Verdict, attempts: int, traceback: str) -> Verdict:
+        # Imported here because most functions never park.
         from shardlane.parking.stores import First
 
-        assert self.lot is not None  # a policy that parks has a lot
-        # Before the store is asked: whatever it answers, and if it does not, the key may be parked
-        # now, and a later record of it must not overtake this one.
+        assert self.lot is not None  # A policy that parks has a lot.
+        # The key is marked first. Even without a response it may be parked now, and its later
+        # records must not overtake this one.
         self.parked_keys.add(record.order_key)
-        if self.lot.park_first(record, verdict.reason, attempts) is not First.KEY_IS_PARKED:
+        failure = (verdict.reason, attempts, traceback)
+        if self.lot.park_first(record, *failure) is not First.KEY_IS_PARKED:
             return verdict
-        settled = self.lot.park_behind([record], verdict.reason, attempts)
-        if settled.indexes:
+        if self.lot.park_behind([record], *failure).indexes:
             return verdict
-        self.parked_keys.discard(record.order_key)  # it came and went: the handler may try again
+        self.parked_keys.discard(record.order_key)  # It was lifted between the two writes.
         return Verdict(Action.RETRY, verdict.reason)
 
 
-WINDOW_S = 30.0
-"""Keys count for one to two of these: longer than the wait between two attempts, so that a key
-that still fails stays counted."""
-MOST_TRACKED = 1_000
-"""Keys of one window that are remembered: with more, 30 % of them are more than a lot takes."""
+def _record_id(record: Record) -> tuple[str, int]:
+    return record.sequence_number, record.sub_sequence_number
 
 
-class RecentFailures:
-    """Counts the keys that were handled and those that failed for good, lately. Times in seconds
-    on one clock. ``saw`` may be called from every thread."""
+class FailingKeys:  # SHIM
+    def __init__(self, *args: object) -> None: ...  # SHIM
+    def admits(self, *args: object) -> bool:  # SHIM
+        return True  # SHIM
 
-    def __init__(self, most_keys: int | None) -> None:
-        """``most_keys``: how many may fail; default the larger of 5 and 30 % of all."""
-        self._most_keys = most_keys
-        self._began_s = float("-inf")
-        self._handled: tuple[set[str], set[str]] = (set(), set())
-        """Of this window and of the one before."""
-        self._failing: tuple[set[str], set[str]] = (set(), set())
-
-    def saw(self, key: str) -> None:
-        """A record of the key was handled."""
-        handled = self._handled[0]
-        if len(handled) < MOST_TRACKED:
-            handled.add(key)
-
-    def admits(self, key: str, now_s: float) -> bool:
-        """Whether one more failure, of ``key``, may still be parked or dropped."""
-        self._turn(now_s)
-        self._failing[0].add(key)
-        failing = self._failing[0] | self._failing[1]
-        # ``saw`` may add while this copies: then the copy is taken again.
-        keys = failing | _copy(self._handled[0]) | _copy(self._handled[1])
-        most = self._most_keys
-        return len(failing) <= (most_failing_keys(len(keys)) if most is None else most)
-
-    def _turn(self, now_s: float) -> None:
-        if now_s < self._began_s + WINDOW_S:
-            return
-        is_old = now_s >= self._began_s + 2 * WINDOW_S
-        self._began_s = now_s
-        self._handled = (set(), set() if is_old else self._handled[0])
-        self._failing = (set(), set() if is_old else self._failing[0])
+    def saw(self, key: str) -> None: ...  # SHIM
 
 
-def _copy(keys: set[str]) -> set[str]:
-    while True:
-        try:
-            return set(keys)
-        except RuntimeError:  # it grew under the copy
-            continue
+RecentFailures = FailingKeys  # SHIM

@@ -25,4 +25,4 @@ def without_tables() -> Iterator[None]:
 def parked_lots() -> list[ParkingLot]:
     """The lots that this process has opened and that have parked keys, for tests that play the
     redrive schedule."""
-    return [lot for lot in list(_OPENED) if lot.open().keys(lot.consumer)]
+    return [lot for lot in list(_OPENED) if lot.open().keys(lot.consumer, 1)]

@@ -1,5 +1,5 @@
-"""Where records wait that cannot be processed, and how their key gets moving again.
+"""Stores records that cannot be handled, and redrives them in order.
 
-A key whose record could not be handled is parked: its later records are parked behind it, in order,
-until a redrive has handled all of them. Every condition of the protocol is in ``stores``.
+A key whose record failed is parked. Its later records are stored behind that record until a
+redrive has handled all of them. docs/development/parking-protocol.md describes the protocol.
 """

@@ -1,256 +1,332 @@
-"""The parking lot that a failure policy parks in, and what a processor asks of it."""
+"""The parking lot as a failure policy and a processor use it."""
 
 from __future__ import annotations
 
-import os
 import re
-import threading
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from shardlane.clock import Clock
+from shardlane.deprecation import renamed_argument, renamed_attribute, warn_deprecated
 from shardlane.errors import SettingsError, StoreUnavailable
+from shardlane.parking.keys import ParkedKey, key_hash
+from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, new_token, parked_of, place_of
+from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import (
-    MOST_BEHIND_BYTES,
+    MAX_LOOKUP_KEYS,
+    MAX_TRANSACTION_BYTES,
+    Behind,
     First,
     MemoryParkingStore,
     OwnerCheck,
-    Parked,
-    ParkedKey,
     ParkingStore,
-    parked_of,
-    place_of,
 )
-from shardlane.policy import Backoff
 from shardlane.record import Record
+from shardlane.validation import check_integer, invalid
 
 T = TypeVar("T")
+
+BEHIND = "its key is parked"
+"""The stored reason of a record that was parked without an attempt."""
+FIRST_PAGE_KEYS = 50
+"""With reasons of the maximum length, this many keys still cost less than 10 read units."""
+MIN_SPLIT_BYTES = 25_000
+"""A smaller transaction was not throttled because of its size."""
 
 _CONSUMER = re.compile(r"[A-Za-z0-9._-]{1,100}")
 _OPENED: WeakSet[ParkingLot] = WeakSet()
 
 
 class ParkingLot:
-    """Which table, and whose part of it. Nothing is read before ``open``."""
+    """The place where one consumer parks records. Creating it makes no AWS call.
+
+    Args:
+        consumer: A name that is unique to one event source mapping or subscription. Two
+            functions that share a name would park each other's keys.
+        table: The name or ARN of a DynamoDB table with the string keys ``pk`` and ``sk``.
+        max_parked_keys: While this many keys are parked, a failing record of another key blocks
+            its shard instead of being parked. By default there is no limit.
+        store: A store to use instead of ``table``, such as a ``MemoryParkingStore``.
+
+    Raises:
+        SettingsError: An argument is invalid.
+
+    Example:
+        ``FailurePolicy.park(ParkingLot(table="orders-parking", consumer="billing"))``
+    """
 
     stand_ins: ClassVar[dict[ParkingLot, ParkingStore] | None] = None
-    """What is behind the lots that name a table, while ``without_tables``."""
+    """The stores that replace tables within ``shardlane.testing.without_tables``."""
+
+    max_quarantined = renamed_attribute("ParkingLot.max_quarantined", "max_parked_keys")
 
     def __init__(
         self,
         *,
         consumer: str,
         table: str | None = None,
-        max_parked_keys: int = 100,
+        max_parked_keys: int | None = None,
         store: ParkingStore | None = None,
+        bucket: str | None = None,
+        max_quarantined: int | None = None,
     ) -> None:
-        """``consumer`` is one id for each mapping or subscription: two functions that share it
-        would park each other's keys. ``max_parked_keys``: with that many keys parked nothing new
-        is, because an outage is not poison. ``store`` instead of ``table``: e.g. a
-        ``MemoryParkingStore``.
-
-        Raises ``SettingsError`` naming what is not allowed.
-        """
-        if not _CONSUMER.fullmatch(consumer):
-            raise SettingsError(f"consumer={consumer!r}: allowed is 1 to 100 of A-Z a-z 0-9 . _ -")
+        if bucket is not None:
+            note = "large payloads are stored in the table, and those in S3 are still read"
+            warn_deprecated("ParkingLot(bucket=)", note=note)
+        max_parked_keys = renamed_argument(
+            "ParkingLot(max_quarantined=)", max_quarantined, "max_parked_keys=", max_parked_keys
+        )
+        if not (isinstance(consumer, str) and _CONSUMER.fullmatch(consumer)):
+            raise invalid("consumer", "1 to 100 of the characters A-Z a-z 0-9 . _ -", consumer)
         if (table is None) == (store is None):
-            raise SettingsError("a ParkingLot needs table= or store=, and not both")
-        if max_parked_keys < 1:
-            raise SettingsError(f"max_parked_keys={max_parked_keys}: allowed is 1 or more")
+            raise SettingsError("ParkingLot needs either table= or store=, and not both")
+        if table is not None and not (isinstance(table, str) and table):
+            raise invalid("table", "the name or ARN of a DynamoDB table", table)
+        if max_parked_keys is not None:
+            check_integer("max_parked_keys", max_parked_keys, 1)
         self.consumer = consumer
         self.max_parked_keys = max_parked_keys
         self._table = table
         self._store = store
 
     def open(self) -> ParkingStore:
-        """The store behind the lot, made at the first call."""
+        """Return the lot's store. The first call creates the DynamoDB client."""
         _OPENED.add(self)
         if self.stand_ins is not None and self._table is not None:
             return self.stand_ins.setdefault(self, MemoryParkingStore())
         if self._store is None and self._table is not None:
-            # Not at the top: boto3 is imported only by a function that has a lot.
+            # Imported here so that only a function with a table loads boto3.
             from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 
             self._store = DynamoDBParkingStore(self._table)
-        assert self._store is not None  # one of the two is given: checked above
+        assert self._store is not None  # The constructor requires a table or a store.
         return self._store
 
 
-# --- patience ---------------------------------------------------------------------------------
+@dataclass(slots=True)
+class Lookup:
+    """Parked keys by their order key."""
 
-PATIENCE = Backoff(first_ms=20, most_ms=1_000)
-"""Between repetitions: a conflict with another transaction is over within milliseconds."""
+    keys: dict[str, ParkedKey]
+    truncated: bool
+    """Whether other keys may be parked too."""
 
+    @property
+    def count(self) -> int | None:
+        return None if self.truncated else len(self.keys)
 
-class Patience(NamedTuple):
-    """Calls a store again until it answers or the time is up."""
-
-    clock: Clock
-    draw: Callable[[], float]
-    """Random in [0, 1), for the waits."""
-    until_s: float | None
-    """On the monotonic clock. None: one try, for a caller that comes again by itself."""
-
-    def __call__(self, call: Callable[[], T], *, blocking: bool) -> T:
-        """Raises ``StoreUnavailable`` in time, even if a ``blocking`` call does not come back."""
-        if self.until_s is None:
-            return call()
-        failures = 0
-        while True:
-            left_s = self.until_s - self.clock.monotonic_s()
-            try:
-                return _within(call, left_s) if blocking else call()
-            except StoreUnavailable:
-                failures += 1
-                wait_s = PATIENCE.wait_ms(failures, self.draw()) / 1000
-                if self.clock.monotonic_s() + wait_s >= self.until_s:
-                    raise
-            self.clock.sleep_s(wait_s)
-
-
-def _within(call: Callable[[], T], seconds: float) -> T:
-    """On a thread of its own, which is left behind if it takes longer: what it writes after that
-    is found by the next invocation, as every write is conditional."""
-    future: Future[T] = Future()
-
-    def answer() -> None:
-        try:
-            future.set_result(call())
-        except BaseException as error:  # raised again by who waits for it
-            future.set_exception(error)
-
-    threading.Thread(target=answer, name="shardlane-parking", daemon=True).start()
-    try:
-        return future.result(max(0.0, min(seconds, threading.TIMEOUT_MAX)))
-    except TimeoutError:
-        raise StoreUnavailable("the parking lot did not answer in the time that is left") from None
-
-
-# --- what a processor asks ----------------------------------------------------------------------
-
-BEHIND = "its key is parked"
-"""The reason of a record that was parked without having been tried."""
+    @property
+    def oldest_ms(self) -> int | None:
+        if self.truncated or not self.keys:
+            return None
+        return min(key.since_ms for key in self.keys.values())
 
 
 class Settled(NamedTuple):
-    """What came of parking records behind their key."""
+    """The result of parking records behind their key."""
 
     indexes: tuple[int, ...]
-    """Which of them are in the lot now."""
+    """The records that are now in the lot."""
     lifted: bool
-    """Whether the key is not parked any more: the others are to be handled, in order."""
+    """Whether the key is no longer parked, so that the others must be handled in order."""
 
 
 class LostOwnership(StoreUnavailable):
-    """The shard belongs to another owner now; nothing was written and nothing will be."""
+    """Another worker owns the shard now. Nothing was written."""
+
+
+_LOST_LEASE = "this worker no longer holds the shard's lease"
 
 
 @dataclass(eq=False, kw_only=True)
 class OpenLot:
-    """A parking lot for the time of an invocation, or of one question.
+    """A parking lot with a deadline for its calls. Several threads may share it.
 
-    Every method raises ``StoreUnavailable`` when the time is up, and ``ParkingError`` for a lot
-    that is not set up. It keeps no state but the lot's, so several threads may use it.
+    Every method raises ``StoreUnavailable`` at the deadline, and ``ParkingError`` if the lot is
+    misconfigured.
     """
 
     lot: ParkingLot = field(kw_only=False)
     clock: Clock
     until_s: float | None
-    """As ``draw``: see ``Patience``."""
+    """The deadline, as in ``StoreRetries``."""
     draw: Callable[[], float]
-    owner: OwnerCheck | None = None
-    oldest_ms: int | None = field(default=None, init=False)
-    """Since when the oldest key is parked, as ``parked_keys`` found it."""
+    owner_check: Callable[[str], OwnerCheck | None] = lambda shard_id: None
+    """Returns the condition that the caller holds a shard's lease."""
+    owner: OwnerCheck | None = None  # SHIM
+    oldest_ms: int | None = field(default=None, init=False)  # SHIM
 
     def __post_init__(self) -> None:
-        self._store = self.lot.open()
-        self._patience = Patience(self.clock, self.draw, self.until_s)
+        self.store = self.lot.open()
+        self.consumer = self.lot.consumer
+        self._retries = StoreRetries(self.clock, self.draw, self.until_s)
+        self._patience = self._retries  # SHIM
+        if self.owner is not None:  # SHIM
+            self.owner_check = lambda shard_id: self.owner  # SHIM
 
     def until(self, until_s: float) -> OpenLot:
-        """The same with another end of its patience."""
+        """Return the same lot with another deadline."""
         return replace(self, until_s=until_s)
 
     @property
     def blocking(self) -> bool:
-        return self._store.blocking
+        return self.store.blocking
 
-    def parked_keys(self) -> set[str]:
-        """Must be known before anything starts: an earlier record of any key may be parked."""
-        keys = self._ask(lambda: self._store.keys(self.lot.consumer))
-        self.oldest_ms = min((key.since_ms for key in keys), default=None)
-        return {key.key for key in keys}
+    def call(self, method: Callable[..., T], *args: Any) -> T:
+        """Call a method of the store, with retries."""
+        return self._retries(lambda: method(*args), blocking=self.store.blocking)
 
-    def park_first(self, record: Record, reason: str, attempts: int) -> First:
-        """Parks a record that failed, and its key with it. The caller treats the key as parked
-        whatever the answer: the record is in the lot, or the key was parked before."""
-        parked = self._fitted(record, reason, attempts)
+    def parked_keys(self) -> set[str]:  # SHIM
+        found = self.first_page(10**9)  # SHIM
+        self.oldest_ms = found.oldest_ms  # SHIM
+        return set(found.keys)  # SHIM
+
+    def first_page(self, limit: int = FIRST_PAGE_KEYS) -> Lookup:
+        """Read the parked keys, unless there are more than ``limit``."""
+        keys = self.call(self.store.keys, self.consumer, limit + 1)
+        return Lookup({key.key: key for key in keys}, len(keys) > limit)
+
+    def find(self, keys: Iterable[str]) -> dict[str, ParkedKey]:
+        """Return those of the order keys that are parked."""
+        return {key.key: key for key in self.find_hashes(map(key_hash, keys)).values()}
+
+    def find_hashes(self, hashes: Iterable[str]) -> dict[str, ParkedKey]:
+        """Return those of the key hashes that are parked."""
+        found: dict[str, ParkedKey] = {}
+        distinct = list(dict.fromkeys(hashes))
+        for start in range(0, len(distinct), MAX_LOOKUP_KEYS):
+            unread = distinct[start : start + MAX_LOOKUP_KEYS]
+            while unread:
+                read = self.call(self.store.find_keys, self.consumer, unread)
+                found.update((hash_, key) for hash_, key in read.items() if key is not None)
+                unread = [hash_ for hash_ in unread if hash_ not in read]
+        return found
+
+    def count_keys(self, limit: int) -> int:
+        return self.call(self.store.count_keys, self.consumer, limit)
+
+    def count_attempt(self, record: Record) -> int:
+        """Count an attempt before it starts; return how many have started and never ended."""
+        return self.call(self.store.count_attempt, *self._attempt_id(record), new_token())
+
+    def clear_attempts(self, record: Record) -> None:
+        self.call(self.store.clear_attempts, *self._attempt_id(record))
+
+    def park_first(self, record: Record, reason: str, attempts: int, traceback: str = "") -> First:
+        """Park a failed record and its key. Whatever the result, the caller must treat the key as
+        parked; after ``KEY_IS_PARKED`` it must also park the record behind."""
+        parked = self.call(self.store.fitted, self._parked(record, reason, attempts, traceback))
         key = ParkedKey(
-            consumer=self.lot.consumer,
+            consumer=self.consumer,
             key=parked.key,
             version=1,
             since_ms=parked.parked_ms,
             reason=reason,
         )
-        answer = self._ask(lambda: self._store.park_first(key, parked, self.owner))
-        if answer is First.NOT_OWNER:
-            raise LostOwnership("the lease of this shard is no longer ours")
-        return answer
+        result = self.call(self.store.park_first, key, parked, self.owner_check(parked.shard_id))
+        if result is First.NOT_OWNER:
+            raise LostOwnership(_LOST_LEASE)
+        if result is First.ALREADY_PARKED and self._unless_replay(parked) is not None:
+            return First.KEY_IS_PARKED
+        return result
 
     def park_behind(
-        self, records: Sequence[Record], reason: str = BEHIND, attempts: int = 0
+        self,
+        records: Sequence[Record],
+        reason: str = BEHIND,
+        attempts: int = 0,
+        traceback: str = "",
     ) -> Settled:
-        """Parks records of one parked key, in order; takes as many from the first on as fit into
-        one transaction, and says which they are. ``reason`` and ``attempts`` are the first one's.
-        """
-        fitted = self._taken(records, reason, attempts)
-        left = dict(enumerate(fitted))
-        while left:
-            answer = self._ask(
-                lambda: self._store.park_behind(
-                    self.lot.consumer, fitted[0].key_hash, list(left.values()), self.owner
-                )
+        """Park as many of one key's records, from the first, as fit into one transaction. The
+        other arguments describe the first record's failure."""
+        first = self._parked(records[0], reason, attempts, traceback)
+        if len(first.data or b"") > MAX_ITEM_PAYLOAD_BYTES:
+            return self._park_large_behind(first)
+        pending = dict(enumerate(self._transaction_from(first, records[1:])))
+        replays: list[int] = []
+        while pending:
+            result = self._write_behind(pending)
+            if result.lifted:
+                return Settled(tuple(sorted(replays)), lifted=True)
+            if not result.already_parked:
+                break
+            indexes = list(pending)
+            for index in (indexes[each] for each in result.already_parked):
+                if (moved := self._unless_replay(pending[index])) is not None:
+                    pending[index] = moved
+                else:
+                    replays.append(index)
+                    del pending[index]
+        return Settled(tuple(sorted([*replays, *pending])), lifted=False)
+
+    def _park_large_behind(self, parked: Parked) -> Settled:
+        # Checking first avoids uploading the payload of a replay.
+        while (placed := self._unless_replay(parked)) is not None:
+            fitted = self.call(self.store.fitted, replace(placed, rev=new_token()))
+            result = self._write_behind({0: fitted})
+            if result.lifted:
+                return Settled((), lifted=True)
+            if not result.already_parked:
+                break
+        return Settled((0,), lifted=False)
+
+    def _write_behind(self, pending: dict[int, Parked]) -> Behind:
+        """Write the records. A large transaction that is throttled loses its second half, which
+        is removed from ``pending``."""
+
+        def write() -> Behind:
+            records = list(pending.values())
+            owner = self.owner_check(records[0].shard_id)
+            try:
+                return self.store.park_behind(self.consumer, records[0].key_hash, records, owner)
+            except StoreUnavailable:
+                if sum(len(each.data or b"") for each in records) > MIN_SPLIT_BYTES:
+                    for _ in range(len(records) // 2):
+                        pending.popitem()
+                raise
+
+        result = self.call(write)
+        if result.not_owner:
+            raise LostOwnership(_LOST_LEASE)
+        return result
+
+    def _unless_replay(self, parked: Parked) -> Parked | None:
+        """Return the record with a free place, or None if it is in the lot already."""
+        while (occupant := self.call(self.store.occupant, parked)) is not None:
+            if parked.is_replay_of(occupant):
+                return None
+            parked = replace(parked, variant=parked.variant + 1)
+        return parked
+
+    def _transaction_from(self, first: Parked, others: Sequence[Record]) -> list[Parked]:
+        taken = {first.place: first}
+        total_bytes = len(first.data or b"")
+        for record in others:
+            parked = self._parked(record, BEHIND, 0, "")
+            size_bytes = len(parked.data or b"")
+            total_bytes += size_bytes
+            is_too_large = (
+                size_bytes > MAX_ITEM_PAYLOAD_BYTES or total_bytes > MAX_TRANSACTION_BYTES
             )
-            if answer.not_owner:
-                raise LostOwnership("the lease of this shard is no longer ours")
-            if answer.lifted:
-                return Settled(tuple(each for each in range(len(fitted)) if each not in left), True)
-            if not answer.already_parked:
+            # A transaction may write an item only once, and a batch can repeat a record.
+            if is_too_large or parked.place in taken:
                 break
-            indexes = list(left)
-            for each in answer.already_parked:
-                del left[indexes[each]]  # a replay of a transaction that went through before
-        return Settled(tuple(range(len(fitted))), False)
+            taken[parked.place] = parked
+        return list(taken.values())
 
-    def _taken(self, records: Sequence[Record], reason: str, attempts: int) -> list[Parked]:
-        taken: list[Parked] = []
-        places: set[str] = set()
-        room_bytes = MOST_BEHIND_BYTES
-        for record in records:
-            place = place_of(record.sequence_number, record.sub_sequence_number)
-            if place in places:
-                break  # delivered twice: a transaction may write an item only once
-            places.add(place)
-            parked = self._fitted(record, reason, attempts)
-            reason, attempts = BEHIND, 0
-            room_bytes -= len(parked.data or b"")
-            if taken and room_bytes < 0:
-                break
-            taken.append(parked)
-        return taken
-
-    def _fitted(self, record: Record, reason: str, attempts: int) -> Parked:
-        parked = parked_of(
+    def _parked(self, record: Record, reason: str, attempts: int, traceback: str) -> Parked:
+        return parked_of(
             record,
-            consumer=self.lot.consumer,
+            consumer=self.consumer,
             reason=reason,
             attempts=attempts,
+            traceback=traceback,
             now_ms=self.clock.wall_ms(),
-            rev=os.urandom(8).hex(),
+            rev=new_token(),
         )
-        return self._ask(lambda: self._store.fitted(parked))
 
-    def _ask(self, call: Callable[[], T]) -> T:
-        return self._patience(call, blocking=self._store.blocking)
+    def _attempt_id(self, record: Record) -> tuple[str, str, str]:
+        place = place_of(record.sequence_number, record.sub_sequence_number)
+        return self.consumer, key_hash(record.order_key), place

@@ -1,368 +1,428 @@
-"""Tries parked keys again: their records are handled in order, then the key is let go, without a
-moment in which a new record could overtake a parked one.
+"""One redrive run, in the process that owns the handler.
 
-It runs in the process that owns the handler: a function when an event asks for it (``redrive``),
-the long-running consumer once a minute.
+The caller repeats ``claim``, its handlers and ``commit``, and then calls ``close``. A record is
+deleted only by ``commit``, so the caller decides when its effects are durable. Any number of runs
+may be active, because each key is held by one of them.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-import os
 import sys
-from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
-from enum import Enum
-from typing import Any, TypeVar
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from shardlane.clock import Clock
-from shardlane.errors import ParkingError, RedriveRefused, StoreUnavailable
-from shardlane.parking.lot import ParkingLot, Patience
-from shardlane.parking.stores import UNTRIED, Parked, ParkedKey
-from shardlane.policy import Action, Drop, Policies, reason_of
+from shardlane.credit import Credit
+from shardlane.errors import HandlerTimeout, ParkingError, ProcessCrashed, StoreUnavailable
+from shardlane.parking.events import REDRIVE
+from shardlane.parking.events import redrive_event as redrive_event
+from shardlane.parking.hold import SKEW_MS, Hold
+from shardlane.parking.hold import End as End
+from shardlane.parking.hold import Redriven as Redriven
+from shardlane.parking.keys import ParkedKey
+from shardlane.parking.lot import OpenLot, ParkingLot
+from shardlane.parking.records import Parked, new_token
+from shardlane.parking.retries import StoreRetries
+from shardlane.parking.selection import Selection, move_hint
+from shardlane.parking.stores import MOST_BEHIND
+from shardlane.policy import Action, Drop, Policies
 from shardlane.record import OURS, Record
-from shardlane.telemetry import BatchMetrics
+from shardlane.tracebacks import TracebackLimiter, reason_of
+
+if TYPE_CHECKING:
+    from shardlane.telemetry import FailureLogger
 
 T = TypeVar("T")
 
-_log = logging.getLogger("shardlane")
+CLAIM_KEYS = 16
+"""Keys in one claim, unless there are more workers. A crash delays all of them."""
+CLAIM_BYTES = 4_000_000
+"""A claim ends at this payload size, so that it needs no more memory than a Lambda event."""
+QUICK_CLAIM_MS = 1_000
+"""Claims grow while they take less time than this, and shrink otherwise."""
+RENEW_MS = 5_000
+SUSPECT_SHARE = 0.2
+"""The part of a run that is reserved for keys that may kill or hang the process."""
+CALL_TIMEOUT_S = 10.0
+"""How long one call to an unavailable store is retried."""
 
-MOST_FAILING = 3
-"""Keys that fail in a row end a run: that is an outage, and every try repeats side effects."""
-PAGE = 50
-"""Records read at once."""
-PATIENCE_S = 10.0
-"""How long a store that is unavailable is asked again."""
-SKEW_MS = 60_000
-"""A hold outlasts its run by this: it is compared with another machine's clock."""
-
-
-class End(Enum):
-    """What came of one key."""
-
-    LIFTED = "lifted"
-    """Every record was handled, and the key is processed as usual again."""
-    FAILED = "failed"
-    NO_TIME = "no time"
-    """The next run goes on with it."""
-    NOT_HELD = "not held"
-    """Another run has the key, or has tried it just now."""
-    NOT_PARKED = "not parked"
+_SUSPECT_CLASSES = (ProcessCrashed.__name__, HandlerTimeout.__name__)
 
 
-@dataclass(slots=True)
-class Redriven:
-    """The report on one key."""
+class _RedriveLot(OpenLot):
+    """Gives each call its own deadline, because a run may be long."""
 
-    end: End
-    handled: int = 0
-    """Dropped ones too."""
-    skipped: int = 0
-    reason: str = ""
-    at: Parked | None = None
-    """The record at which it stopped."""
+    def call(self, method: Callable[..., T], *args: Any) -> T:
+        if self.until_s is None:
+            # The caller cannot wait, but one conflict on a busy key should not end its run.
+            for _ in range(2):
+                with suppress(StoreUnavailable):
+                    return method(*args)
+            return method(*args)
+        until_s = min(self.until_s, self.clock.monotonic_s() + CALL_TIMEOUT_S)
+        retries = StoreRetries(self.clock, self.draw, until_s)
+        return retries(lambda: method(*args), blocking=self.blocking)
 
 
 @dataclass(eq=False)
 class Redrive:
-    """One run. The caller hands each ``next_record`` to the handler and tells ``finish`` what came
-    of it. Any number of runs may go on: a key is held by one of them.
-
-    Both ask the store, and raise ``StoreUnavailable`` when it does not answer. The run is over
-    then, and its hold runs out by itself.
-    """
+    """One run. If the store is unavailable, the run ends and ``error`` gives the cause."""
 
     lot: ParkingLot
     policies: Policies
     clock: Clock
     draw: Callable[[], float]
     hold_ms: float
-    """The longest that a handler runs."""
+    """The longest time that a handler runs."""
     keys: Collection[str] | None = None
-    """Their hashes; default all that are due."""
+    """The hashes of the keys to redrive. By default, all keys that are due."""
+    quotas: Mapping[ParkedKey, int] | None = None
+    """Instead of ``keys``: flowing keys, each with the number of records to redrive."""
     skip_first: str = ""
-    """Why each key's first record is left out, for good."""
+    """The reason for deleting each key's first record without handling it."""
     time_ms: float | None = None
-    """The wall clock, if it is not ``clock``'s."""
-    may_start: Callable[[], bool] = lambda: True
-    """Asked before every record."""
+    """The current time, if it is not the clock's."""
+    budget_s: float = math.inf
+    """How long records may start."""
+    should_continue: Callable[[], bool] = lambda: True
     until_s: float | None = math.inf
-    """See ``Patience``."""
+    """The deadline for calls to the store, as in ``StoreRetries``."""
+    workers: int = 1
+    page_size: int = MOST_BEHIND
+    logger: FailureLogger | None = None
+    publish: Callable[[dict[str, float]], None] | None = None
+    """Receives the run's metrics."""
 
     def __post_init__(self) -> None:
-        self.parked: dict[str, ParkedKey] = {}
-        """The consumer's parked keys by their hash, as far as this run knows."""
+        self.holder = new_token()
         self.redriven: dict[str, Redriven] = {}
-        """By the key's hash."""
-        self._store = self.lot.open()
+        """The result for each key hash."""
+        self.lifted: list[str] = []
+        self.finishing: frozenset[str] = frozenset()
+        """The order keys whose last records are claimed."""
+        self.error = ""
+        self._lot = _RedriveLot(self.lot, clock=self.clock, until_s=self.until_s, draw=self.draw)
+        self._log = self.logger or logging.getLogger("shardlane")
         self._ahead_ms = 0.0 if self.time_ms is None else self.time_ms - self.clock.wall_ms()
-        self._holder = os.urandom(8).hex()
-        self._waiting: deque[ParkedKey] | None = None
-        self._held: ParkedKey | None = None
-        """The key that is held."""
-        self._before = UNTRIED
-        """Its tries without this one."""
-        self._page: deque[Parked] = deque()
-        self._failing: set[str] = set()
+        self._started_ms = self._claimed_ms = self._now_ms()
+        self._selection: Selection | None = None
+        self._requested: Iterator[ParkedKey] | None = None
+        self._suspects: list[ParkedKey] = []
+        self._holds: list[Hold] = []
+        self._claimed: list[tuple[Hold, int]] = []
+        """The holds of the current claim, each with its number of records."""
+        self._claim_keys = self.workers
+        self._is_over = False
+        self._has_met_suspect = False
+        self._unpublished: Counter[str] = Counter()
+        self._credit = Credit(lambda: self._now_ms() / 1000)
+        self._tracebacks = TracebackLimiter()
 
-    def next_record(self) -> Record | None:
-        """The next record to handle, with one attempt; None when the run is over."""
-        if self._waiting is None:
-            self._waiting = self._chosen()
-        while held := self._held or self._next_key(self._waiting):
-            if not self.may_start():
-                self._let_go(held, End.NO_TIME)
-                self._waiting.clear()
-            elif self._has_head(held) and (record := self._head(held)) is not None:
-                return record
-        return None
+    def run(self, handle: Callable[[Record], Exception | None]) -> dict[str, Any]:
+        """Perform the whole run, one record at a time. ``handle`` returns the handler's error."""
+        while records := self.claim():
+            results: dict[int, Exception | None] = {}
+            failed: set[str] = set()
+            for index, record in enumerate(records):
+                if record.order_key not in failed and (not results or self.may_start()):
+                    results[index] = handle(record)
+                    if results[index] is not None:
+                        failed.add(record.order_key)
+            self.commit(results)
+        return self.close()
 
-    def finish(self, error: Exception | None = None) -> None:
-        """What came of the record. Its own policy may drop it; anything else is a failure."""
-        held, head = self._held, self._page[0]
-        assert held is not None  # it was held when its record was handed out
-        if error is None:
-            self._failing.clear()
-        elif not isinstance(error, Drop):
-            self._failing.add(held.key_hash)
-        if error is not None:
-            if self.policies.judge(error, sys.maxsize, 0.0).action is not Action.DROP:
-                self._failed(held, head, reason_of(error))
-                return
-            _log.warning("redrive: dropped %s: %s", head.sequence_number, reason_of(error))
-        self._remove(head)
-        report = self.redriven[held.key_hash]
-        report.handled += 1
-        if error is None and report.handled == 1:
-            self._try_others_sooner(held)
+    def claim(self) -> list[Record]:
+        """Return the next records, each key's together and in order; none when the run is over."""
+        with self._ending_if_unavailable():
+            while not self._is_over and self._has_time():
+                self._claimed_ms = self._now_ms()
+                self._acquire_keys()
+                if not self._holds:
+                    break
+                if records := self._read_claim():
+                    return records
+        return []
 
-    # --- one key ----------------------------------------------------------------------------
+    def may_start(self) -> bool:
+        """Return whether another record of the claim may start. Any thread may call this."""
+        return self._has_time() and self._now_ms() - self._claimed_ms < SKEW_MS / 2
 
-    def _has_head(self, held: ParkedKey) -> bool:
-        """Whether there is a record to handle; lets the key go if there is none.
+    def commit(self, results: Mapping[int, Exception | None]) -> None:
+        """Apply the results, given by index in the claim. A missing record was not started."""
+        claimed, self._claimed = self._claimed, []
+        self._is_over |= not results
+        with self._ending_if_unavailable():
+            start = 0
+            for hold, count in claimed:
+                self._commit_key(hold, results, range(start, start + count))
+                start += count
+        self.finishing = frozenset()
+        if self._now_ms() - self._claimed_ms < min(QUICK_CLAIM_MS, self.budget_s * 100):
+            self._claim_keys = max(self.workers, min(CLAIM_KEYS, 2 * self._claim_keys))
+        else:
+            self._claim_keys = max(self.workers, self._claim_keys // 2)
 
-        The hold is renewed before the lot is read, and the key's version with it: a record that
-        is parked in between keeps the key from being lifted.
-        """
-        if self._page and self._now_ms() < (held.hold_until_ms or 0) - (self.hold_ms + SKEW_MS) / 2:
-            return True
-        report, until_ms = self.redriven[held.key_hash], self._until_ms()
-        self._held = now = self._ask(lambda: self._store.extend(held, until_ms))
-        if now is None:
-            if report.end is not End.LIFTED:  # else by us: the answer was lost
-                report.end = End.NOT_HELD
-            self._page.clear()
-            return False
-        if not self._page:
-            read = self._ask(lambda: self._store.parked(self.lot.consumer, held.key_hash, PAGE))
-            self._page.extend(read)
-        report.end = End.NO_TIME if self._page else End.LIFTED
-        if not self._page and self._ask(lambda: self._store.lift(now)):
-            self._held = None
-            self.parked.pop(held.key_hash, None)
-        return bool(self._page)
+    def close(self) -> dict[str, Any]:
+        """Release the remaining holds, publish metrics and return the function's response."""
+        self._is_over = True
+        with self._ending_if_unavailable():
+            self._pause_all()
+            if self._selection is not None:
+                self._selection.save()
+        self._publish()
+        ends = Counter(each.end.value for each in self.redriven.values())
+        if ends and self.quotas is None:
+            handled = sum(each.handled for each in self.redriven.values())
+            keys = ", ".join(f"{count} {end}" for end, count in ends.items())
+            self._log.info("Redrive handled %d records. Keys: %s.", handled, keys)
+        results = {hash_: _described(each) for hash_, each in self.redriven.items()}
+        return {"batchItemFailures": [], OURS: {REDRIVE: {"keys": results, "error": self.error}}}
 
-    def _head(self, held: ParkedKey) -> Record | None:
-        """The first record, unless it is to be skipped or cannot be had."""
-        head, report = self._page[0], self.redriven[held.key_hash]
-        if self.skip_first and not report.skipped:
-            _log.warning("redrive: skipped %s: %s", head.sequence_number, self.skip_first)
-            report.skipped = 1
-            self._remove(head)
-            return None
-        try:
-            return head.record(self._ask(lambda: self._store.payload(head)))
-        except StoreUnavailable:
-            raise
-        except ParkingError as error:
-            self._failed(held, head, reason_of(error))
-            return None
+    # --- acquiring keys ---------------------------------------------------------------------
 
-    def _remove(self, head: Parked) -> None:
-        self._ask(lambda: self._store.remove(head))
-        self._page.popleft()
+    def _acquire_keys(self) -> None:
+        """Hold the keys of the next claim. A suspect is held alone and after the other keys, so
+        that it takes no other key down with it."""
+        if any(self._needs_isolation(hold) for hold in self._holds):
+            return
+        if self._suspects and not self._has_time(1 - SUSPECT_SHARE):
+            self._pause_all()
+        else:
+            candidates = self._candidates()
+            while len(self._holds) < self._claim_keys and self._has_time():
+                if (key := next(candidates, None)) is None:
+                    break
+                if key.is_held(self._now_ms()):
+                    self.redriven[key.key_hash] = Redriven(End.NOT_HELD)
+                elif self._is_suspect(key):
+                    self._suspects.append(key)
+                else:
+                    self._acquire(key)
+        while self._suspects and not self._holds and self._has_time():
+            self._prepare_for_crash()
+            key = min(self._suspects, key=_suspicion)
+            self._suspects.remove(key)
+            self._acquire(key)
 
-    def _failed(self, held: ParkedKey, head: Parked, reason: str) -> None:
-        self._ask(lambda: self._store.note_failure(head, reason))
-        self._let_go(held, End.FAILED, reason)
-
-    def _let_go(self, held: ParkedKey, end: End, reason: str = "") -> None:
-        report = self.redriven[held.key_hash]
-        report.end, report.reason = end, reason
-        report.at = self._page[0] if self._page else None
-        # A key that got on starts anew with its tries.
-        before = UNTRIED if report.handled or report.skipped else self._before
-        freed = replace(held, tries=before)
-        if end is End.FAILED:
-            freed = replace(held, tries=freed.one_more(self._now_ms()))
-        self._ask(lambda: self._store.release(freed))
-        self.parked[held.key_hash] = freed
-        self._held = None
-        self._page.clear()
-
-    # --- which key --------------------------------------------------------------------------
-
-    def _chosen(self) -> deque[ParkedKey]:
-        found = self._ask(lambda: self._store.keys(self.lot.consumer))
-        self.parked = {key.key_hash: key for key in found}
+    def _candidates(self) -> Iterator[ParkedKey]:
+        if self._requested is not None:
+            return self._requested
+        if self.quotas is not None:
+            self._requested = iter(self.quotas)
+            return self._requested
+        if self._selection is None:
+            self._selection = Selection(self._lot, self._now_ms)
         if self.keys is None:
-            now_ms = self._now_ms()
-            due = [key for key in found if key.tries.is_due(now_ms)]
-            return deque(sorted(due, key=lambda key: (key.tries.due_ms, key.since_ms)))
-        asked = dict.fromkeys(self.keys)
-        self.redriven = {key: Redriven(End.NOT_PARKED) for key in asked if key not in self.parked}
-        return deque(self.parked[key] for key in asked if key in self.parked)
+            return self._selection.take()
+        found = self._lot.find_hashes(self.keys)
+        self.redriven |= {key: Redriven(End.NOT_PARKED) for key in self.keys if key not in found}
+        self._requested = (found[key] for key in dict.fromkeys(self.keys) if key in found)
+        return self._requested
 
-    def _next_key(self, waiting: deque[ParkedKey]) -> ParkedKey | None:
-        """Holds the next key that is free. The attempt counts from here on, so that a record that
-        kills the process does not do so every minute."""
-        while waiting:
-            if self.keys is None and len(self._failing) >= MOST_FAILING:
-                waiting.clear()
+    def _acquire(self, key: ParkedKey) -> None:
+        """The attempt counts from here, so that a crash delays the key like any other failure."""
+        request = (key, self.holder, round(self._now_ms()), self._hold_until_ms())
+        held = self._lot.call(self._lot.store.acquire, *request)
+        if held is None:
+            self.redriven[key.key_hash] = Redriven(End.NOT_HELD)
+        else:
+            self._holds.append(hold := Hold(self._lot, key, held))
+            self.redriven[key.key_hash] = hold.report
+
+    def _is_suspect(self, key: ParkedKey) -> bool:
+        """Return whether a process has died or hung while it worked on the key."""
+        return key.holder is not None or (key.error_class in _SUSPECT_CLASSES and not key.flowing)
+
+    def _needs_isolation(self, hold: Hold) -> bool:
+        return self._is_suspect(hold.before) and hold.report.handled < MOST_BEHIND
+
+    def _prepare_for_crash(self) -> None:
+        if not self._has_met_suspect and self._selection is not None:
+            self._has_met_suspect = True
+            self._selection.save()
+            self._publish()
+
+    # --- reading records --------------------------------------------------------------------
+
+    def _read_claim(self) -> list[Record]:
+        records: list[Record] = []
+        room_bytes = CLAIM_BYTES
+        for hold in list(self._holds):
+            if room_bytes <= 0 or not self._read_page(hold):
+                continue
+            start = len(records)
+            for parked in hold.page:
+                if room_bytes <= 0:
+                    break
+                try:
+                    payload = self._payload(parked)
+                except StoreUnavailable:
+                    raise
+                except ParkingError as error:
+                    if len(records) == start:  # Otherwise its predecessors are handled first.
+                        self._fail(hold, error, reason_of(error))
+                    break
+                room_bytes -= len(payload)
+                records.append(parked.record(payload))
+            if len(records) > start:
+                self._claimed.append((hold, len(records) - start))
+        self.finishing = frozenset(hold.key.key for hold, _ in self._claimed if hold.is_last_page)
+        return records
+
+    def _payload(self, parked: Parked) -> bytes:
+        read = self._lot.store.payload
+        return self._lot.call(read, parked) if parked.data is None else read(parked)
+
+    def _read_page(self, hold: Hold) -> bool:
+        """Return whether the key has records to handle. A key without any is lifted."""
+        until_ms = self._hold_until_ms()
+        is_stale = hold.tried_to_lift or until_ms - (hold.key.hold_until_ms or 0) > RENEW_MS
+        if is_stale and not hold.renew(until_ms):
+            # A lift whose response was lost looks like a lost hold.
+            lot = self._lot
+            if hold.tried_to_lift and not lot.call(lot.store.key, lot.consumer, hold.key.key_hash):
+                self._note_lifted(hold)
+            else:
+                hold.report.end = End.NOT_HELD
+                self._holds.remove(hold)
+            return False
+        limit = 1 if self._needs_isolation(hold) else self.page_size
+        hold.read_page(min(limit, self._quota_left(hold)))
+        if self.skip_first and hold.page and not hold.report.skipped:
+            number = hold.page[0].sequence_number
+            self._log.warning("Redrive skipped %s: %s", number, self.skip_first)
+            hold.report.skipped = 1
+            hold.remove(1)
+        if hold.lift():
+            self._note_lifted(hold)
+        return bool(hold.page)
+
+    def _quota_left(self, hold: Hold) -> int:
+        if self.quotas is None:
+            return sys.maxsize
+        return self.quotas[hold.before] - hold.report.handled
+
+    # --- applying results -------------------------------------------------------------------
+
+    def _commit_key(self, hold: Hold, results: Mapping[int, Exception | None], span: range) -> None:
+        settled, failure = 0, None
+        for index in span:
+            if index not in results:
                 break
-            key, now_ms, until_ms = waiting.popleft(), round(self._now_ms()), self._until_ms()
-            self._held = self._ask(
-                lambda: self._store.acquire(key, self._holder, now_ms, until_ms)  # noqa: B023
-            )
-            self.redriven[key.key_hash] = Redriven(End.NO_TIME if self._held else End.NOT_HELD)
-            if self._held is not None:
-                self._before = key.tries
-                return self._held
-        return None
+            if (error := results[index]) is None:
+                self._credit.handled(1)
+            elif not self._drops(hold.page[settled], error):
+                failure = error
+                break
+            settled += 1
+        if settled and results[span.start] is None and self._selection is not None:
+            self._selection.succeeded(hold.before)
+        hold.remove(settled)
+        hold.report.handled += settled
+        self._unpublished["RedrivenRecords"] += settled
+        if failure is not None:
+            self._fail(hold, failure, self.policies.reason(failure))
+        elif hold.lift():
+            self._note_lifted(hold)
+        elif self._quota_left(hold) <= 0:
+            self._pause(hold)
 
-    def _try_others_sooner(self, lifted: ParkedKey) -> None:
-        """One key's success says that an outage is over: nobody is to wait an hour after it."""
-        for hash_, other in self.parked.items():
-            tries = other.sooner()
-            if hash_ != lifted.key_hash and tries != other.tries and not other.tries.rests:
-                self._ask(lambda: self._store.reschedule(other, tries))  # noqa: B023
-                self.parked[hash_] = replace(other, tries=tries)
+    def _drops(self, parked: Parked, error: Exception) -> bool:
+        """Return whether the record's own policy drops it, with the limits of a batch."""
+        verdict = self.policies.judge(error, 1, 0.0, last=True)
+        if verdict.action is not Action.DROP:
+            return False
+        if isinstance(error, Drop) or self._credit.spend(
+            parked.rev, outage=verdict.outage, reversible=False
+        ):
+            self._log.warning("Redrive dropped %s: %s", parked.sequence_number, verdict.reason)
+            return True
+        return False
+
+    def _fail(self, hold: Hold, error: Exception, reason: str) -> None:
+        traceback = self.policies.traceback(error)
+        if self._tracebacks.admits(error):
+            message = "Redrive of key sha256:%s failed at record %s: %s\n%s"
+            number = hold.page[0].sequence_number
+            self._log.warning(message, hold.key.key_hash[:12], number, reason, traceback)
+        self._holds.remove(hold)
+        hold.fail(reason, traceback, self._now_ms())
+        if self._selection is not None:
+            self._selection.failed(hold.before)
+            self._selection.released(hold.key)
+
+    def _note_lifted(self, hold: Hold) -> None:
+        self._holds.remove(hold)
+        hold.report.end = End.LIFTED
+        self.lifted.append(hold.key.key)
+        self._unpublished["LiftedKeys"] += 1
+        if self._selection is not None:
+            self._selection.lifted(hold.before)
+        move_hint(self._lot, hold.before.hint, None)
+
+    def _pause(self, hold: Hold) -> None:
+        self._holds.remove(hold)
+        hold.pause(self._now_ms(), keep_schedule=self.quotas is not None)
+        if self._selection is not None:
+            self._selection.released(hold.key)
+
+    def _pause_all(self) -> None:
+        while self._holds:
+            self._pause(self._holds[0])
+
+    def _publish(self) -> None:
+        names = ("RedrivenRecords", "LiftedKeys")
+        values: dict[str, float] = {name: self._unpublished.pop(name, 0) for name in names}
+        if self._selection is not None:
+            census, now_ms = self._selection.census(), self.clock.wall_ms()
+            since_ms = now_ms if census.oldest_ms is None else census.oldest_ms
+            values["ParkedKeys"] = census.keys
+            values["RestingKeys"] = census.resting
+            values["OldestParkedKeyAge"] = max(0.0, now_ms - since_ms) / 1000
+        if self.publish is not None and any(values.values()):
+            self.publish(values)
+
+    @contextmanager
+    def _ending_if_unavailable(self) -> Iterator[None]:
+        try:
+            yield
+        except StoreUnavailable as error:
+            self._is_over, self.error = True, reason_of(error)
+            self._log.warning("Redrive stopped because the parking lot is unavailable: %s", error)
 
     # --- time -------------------------------------------------------------------------------
 
     def _now_ms(self) -> float:
         return self.clock.wall_ms() + self._ahead_ms
 
-    def _until_ms(self) -> int:
+    def _has_time(self, share: float = 1.0) -> bool:
+        elapsed_s = (self._now_ms() - self._started_ms) / 1000
+        return elapsed_s <= share * self.budget_s and self.should_continue()
+
+    def _hold_until_ms(self) -> int:
         return round(self._now_ms() + self.hold_ms + SKEW_MS)
 
-    def _ask(self, call: Callable[[], T]) -> T:
-        until_s = self.until_s
-        if until_s is not None:
-            until_s = min(until_s, self.clock.monotonic_s() + PATIENCE_S)
-        return Patience(self.clock, self.draw, until_s)(call, blocking=self._store.blocking)
+
+def _suspicion(key: ParkedKey) -> tuple[int, bool, int]:
+    """Sorts first the keys that most likely only shared a claim with the culprit."""
+    return key.tries.times, key.error_class in _SUSPECT_CLASSES, key.tries.due_ms
 
 
-# --- in a function ------------------------------------------------------------------------------
-
-_REDRIVE = "redrive"
-_DUE = "due"
-_LONGEST_MS = 60_000.0
-"""Where no context sets a time-out."""
-
-
-def redrive_event(
-    keys: Sequence[str] | None = None,
-    *,
-    source_arn: str = "arn:aws:kinesis:us-east-1:000000000000:stream/none",
-    **more: Any,
-) -> dict[str, Any]:
-    """The event that asks a function for a redrive of these keys (their hashes), or of all that
-    are due. ``more``: ``consumer``, ``skip_first`` and ``time_ms`` as in ``Redrive``.
-
-    Its record is complete, and its payload is JSON: Powertools refuses an event without records,
-    and people's own code may read them first.
-    """
-    asked = {"keys": _DUE if keys is None else list(keys)} | more
-    record = Record(
-        stream="none",
-        shard_id="shardId-000000000000",
-        sequence_number="0",
-        partition_key="shardlane-redrive",
-        data=b"{}",
-        arrival_ms=0,
-        source_arn=source_arn,
-    )
-    return {"Records": [{**record.to_event(), OURS: {_REDRIVE: asked}}]}
-
-
-def redrive(
-    entries: Sequence[Any],
-    policies: Policies,
-    run: Callable[[Record], Exception | None],
-    *,
-    clock: Clock,
-    draw: Callable[[], float],
-    remaining_ms: Callable[[], float | None],
-    metrics: BatchMetrics | None = None,
-) -> dict[str, Any]:
-    """Answers an event that asks for a redrive: the record in it is only there so that code that
-    reads records first finds one. ``run`` calls the handler and returns what it failed with.
-
-    Raises ``RedriveRefused`` for one that is damaged or meant for another function.
-    """
-    asked, lot = _asked(entries[0][OURS][_REDRIVE]), policies.lot
-    if lot is None or asked.get("consumer", lot.consumer) != lot.consumer:
-        raise RedriveRefused(
-            f"asked for the parking lot of {asked.get('consumer', 'this function')}; this function "
-            f"has {'none' if lot is None else lot.consumer}"
-        )
-    given_ms = remaining_ms() or _LONGEST_MS
-    turn = Redrive(
-        lot,
-        policies,
-        clock=clock,
-        draw=draw,
-        hold_ms=given_ms,
-        keys=asked["keys"] if asked["keys"] != _DUE else None,
-        skip_first=asked.get("skip_first", ""),
-        time_ms=asked.get("time_ms"),
-        # A handler that starts late would be cut off by the time-out.
-        may_start=lambda: (remaining_ms() or given_ms) >= given_ms / 2,
-        until_s=clock.monotonic_s() + 0.9 * given_ms / 1000,
-    )
-    unavailable = ""
-    try:
-        while (record := turn.next_record()) is not None:
-            turn.finish(run(record))
-    except StoreUnavailable as error:
-        unavailable = reason_of(error)
-        _log.warning("redrive: the parking lot does not answer: %s", unavailable)
-    for hash_, each in turn.redriven.items():
-        _log.info("redrive: %s %s, %d handled %s", hash_, each.end.value, each.handled, each.reason)
-    if metrics is not None and (turn.parked or turn.redriven):
-        metrics.write(_values(turn, clock.wall_ms()), clock.wall_ms())
-    return {"batchItemFailures": [], OURS: {_REDRIVE: _answer(turn) | {"error": unavailable}}}
-
-
-def _asked(asked: Any) -> dict[str, Any]:
-    known = {"keys", "consumer", "skip_first", "time_ms"}
-    keys = asked.get("keys") if isinstance(asked, dict) and asked.keys() <= known else None
-    if keys != _DUE and not isinstance(keys, list):
-        raise RedriveRefused(f"what is to be redriven? keys has to be {_DUE!r} or a list of hashes")
-    found: dict[str, Any] = asked
-    return found
-
-
-def _answer(turn: Redrive) -> dict[str, Any]:
-    def said(each: Redriven) -> dict[str, Any]:
-        at = each.at.sequence_number if each.at is not None else None
-        done = {"handled": each.handled, "skipped": each.skipped}
-        return done | {"end": each.end.value, "reason": each.reason, "at": at}
-
-    return {"keys": {hash_: said(each) for hash_, each in turn.redriven.items()}}
-
-
-def _values(turn: Redrive, now_ms: float) -> dict[str, float]:
-    """What alarms look at."""
-    redriven, parked = turn.redriven.values(), turn.parked.values()
-    since_ms = min((key.since_ms for key in parked), default=now_ms)
+def _described(result: Redriven) -> dict[str, Any]:
     return {
-        "ParkedKeys": len(parked),
-        "RestingKeys": sum(key.tries.rests for key in parked),
-        "OldestParkedKeyAge": max(0.0, now_ms - since_ms) / 1000,
-        "RedrivenRecords": sum(each.handled for each in redriven),
-        "LiftedKeys": sum(each.end is End.LIFTED for each in redriven),
+        "handled": result.handled,
+        "skipped": result.skipped,
+        "end": result.end.value,
+        "reason": result.reason,
+        "at": None if result.at is None else result.at.sequence_number,
     }
+
+
+def redrive(entries: Any, policies: Any, run: Any, **more: Any) -> Any:  # SHIM
+    invocation = __import__("importlib").import_module("shardlane.parking.invocation")  # SHIM
+    return invocation.open_redrive(entries, policies, **more).run(run)  # SHIM

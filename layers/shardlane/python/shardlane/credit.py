@@ -1,0 +1,86 @@
+"""Limits how fast keys are parked, or records dropped, while nothing succeeds.
+
+A failure among successes is specific to its key. A failure without any success may be an outage,
+in which the stream is the better place for records to wait. So successes earn credit, and parking
+a new key spends it. Time earns a little credit too, because a retried batch may contain no healthy
+key. Dropping cannot be undone and never uses that credit.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+
+SUCCESS = 100
+"""What one handled record earns, and what one failure costs if it looks like an outage."""
+BAD_RECORD_COST = 1
+MAX_BALANCE = 5 * SUCCESS
+FIRST_INTERVAL_S = 10.0
+MAX_INTERVAL_S = 90.0
+"""Two execution environments that alternate on one shard still park under 100 keys per hour."""
+MAX_TRACKED_RECORDS = 10_000
+
+
+class Credit:
+    """The credit of one processor or subscription. Several threads may share it."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self.now_s = now_s
+        self._lock = threading.Lock()
+        self._earned = SUCCESS
+        self._granted = 0
+        """Credit that came from time."""
+        self._interval_s = FIRST_INTERVAL_S
+        self._next_grant_s: float | None = None
+        self._retrying: OrderedDict[Hashable, None] = OrderedDict()
+        self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
+
+    def handled(self, count: int) -> None:
+        """Add the credit for records that were handled since the last call."""
+        if count <= 0:
+            return
+        with self._lock:
+            self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
+            self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
+            for _ in range(min(count, len(self._retrying))):
+                _remember(self._prepaid, self._retrying.popitem()[0])
+
+    def retrying(self, record_id: Hashable) -> None:
+        """Note the first outage-like failure of a record that will be attempted again.
+
+        A success between its attempts pays for it in advance. A batch makes its last attempts
+        after all of its successes, and the balance alone would cover only five of them.
+        """
+        with self._lock:
+            self._prepaid.pop(record_id, None)
+            _remember(self._retrying, record_id)
+
+    def spend(self, record_id: Hashable, *, outage: bool, reversible: bool) -> bool:
+        """Pay for parking a key (``reversible``) or dropping a record, if the credit suffices."""
+        cost = SUCCESS if outage else BAD_RECORD_COST
+        with self._lock:
+            if record_id in self._prepaid:
+                del self._prepaid[record_id]
+                return True
+            now_s = self.now_s()
+            if self._next_grant_s is None:
+                self._next_grant_s = now_s + self._interval_s
+            if self._earned >= cost:
+                self._earned -= cost
+            elif reversible and self._granted >= cost:
+                self._granted -= cost
+            elif reversible and now_s >= self._next_grant_s:
+                self._granted = SUCCESS - cost
+                self._interval_s = min(MAX_INTERVAL_S, 2 * self._interval_s)
+                self._next_grant_s = now_s + self._interval_s
+            else:
+                return False
+            self._retrying.pop(record_id, None)
+            return True
+
+
+def _remember(records: OrderedDict[Hashable, None], record_id: Hashable) -> None:
+    records[record_id] = None
+    if len(records) > MAX_TRACKED_RECORDS:
+        records.popitem(last=False)

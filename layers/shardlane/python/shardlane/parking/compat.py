@@ -1,0 +1,51 @@
+"""Serves redrives that the command line or the redrive function of release 1cff22f controls."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from shardlane.errors import RedriveRefused
+from shardlane.parking.events import REDRIVE
+from shardlane.parking.redrive import Redrive
+from shardlane.record import OURS, RawRecord, Record
+
+
+@dataclass(eq=False)
+class ExternalRedrive(Redrive):
+    """Handles one record for a caller that holds the key and deletes the record itself."""
+
+    entry: RawRecord = field(kw_only=True)
+    _failure: str | None = field(default="the record was not started", init=False)
+
+    def claim(self) -> list[Record]:
+        if self._is_over:
+            return []
+        self._is_over = True
+        lot, marker, sent = self._lot, self.entry[OURS][REDRIVE], Record.from_event(self.entry)
+        key = lot.call(lot.store.key, lot.consumer, marker["key_hash"])
+        if key is None or key.holder != marker["holder"]:
+            raise RedriveRefused("the redrive no longer holds the key")
+        if not key.is_held(self._now_ms() + self.hold_ms):
+            raise RedriveRefused("the redrive's hold would expire during this invocation")
+        # The record comes from the table, because the caller cannot read a split payload.
+        heads = lot.call(lot.store.parked, lot.consumer, key.key_hash, 1)
+        if not heads or heads[0].sequence_number != sent.sequence_number:
+            raise RedriveRefused("the record is not the first parked record of the held key")
+        self._head = heads[0]
+        return [self._head.record(self._payload(self._head))]
+
+    def commit(self, results: Mapping[int, Exception | None]) -> None:
+        for error in results.values():
+            if error is None or self._drops(self._head, error):
+                self._failure = None
+            else:
+                self._failure = self.policies.reason(error)
+
+    def close(self) -> dict[str, Any]:
+        failed = {"itemIdentifier": self.entry["kinesis"]["sequenceNumber"]}
+        return {
+            "batchItemFailures": [] if self._failure is None else [failed],
+            OURS: {REDRIVE: {"reason": self._failure}},
+        }

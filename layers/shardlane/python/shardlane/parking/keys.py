@@ -1,0 +1,124 @@
+"""A parked key with its retry schedule."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import NamedTuple
+
+MINUTE_MS = 60_000
+HOUR_MS = 60 * MINUTE_MS
+DAY_MS = 24 * HOUR_MS
+SCHEDULE_TOLERANCE_MS = 15_000
+"""The schedule fires once a minute, but not to the second."""
+MIN_EARLY_RETRY_MS = 4 * MINUTE_MS
+"""Limits how often other keys' successes make a bad record repeat its side effects."""
+BUSY_KEY_RECORDS = 1_000
+BUSY_KEY_WAIT_MS = 2 * MINUTE_MS
+"""The longest wait for a key with a large backlog, which grows with every minute of delay."""
+MAX_HINT_LEVEL = 6
+
+
+def key_hash(key: str) -> str:
+    """Return the key's SHA-256 in hexadecimal, which identifies it in the table and in logs."""
+    return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
+
+
+class Tries(NamedTuple):
+    """Consecutive redrives of a key that handled no record. Times use the redrive's clock."""
+
+    times: int = 0
+    first_ms: int = 0
+    due_ms: int = 0
+    """The time of the next attempt. A key that was never redriven is due immediately."""
+
+    def is_due(self, now_ms: float) -> bool:
+        return self.due_ms <= now_ms + SCHEDULE_TOLERANCE_MS
+
+    @property
+    def rests(self) -> bool:
+        """Whether the key has failed for a day, after which it is retried only daily."""
+        return self.due_ms - self.first_ms > DAY_MS
+
+
+UNTRIED = Tries()
+
+
+class Hint(NamedTuple):
+    """Lets a redrive find a recently parked key without a sweep. It may be stale or missing."""
+
+    consumer: str
+    level: int
+    """0 for a key that was never redriven, then its number of failures."""
+    time_ms: int
+    """When the key was parked (level 0) or is due."""
+    key_hash: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ParkedKey:
+    """The item that exists for as long as a key is parked."""
+
+    consumer: str
+    key: str
+    version: int
+    """Increases with every write that adds records, so that a redrive cannot lift the key over
+    a record that it has not seen."""
+    holder: str | None = None
+    """The redrive run that holds the key."""
+    hold_until_ms: int | None = None
+    count: int = 1
+    """The number of records parked since the key was, including those redriven since."""
+    since_ms: int
+    reason: str
+    tries: Tries = UNTRIED
+    flowing: bool = False
+    """Whether the last redrive made progress and ran out of time."""
+
+    @property
+    def key_hash(self) -> str:
+        return key_hash(self.key)
+
+    @property
+    def error_class(self) -> str:
+        """The name of the exception that parked the key; empty for a free-text reason."""
+        name = self.reason.partition(":")[0]
+        return name if name.isidentifier() else ""
+
+    @property
+    def hint(self) -> Hint | None:
+        """The hint that belongs to the key in this state, if any."""
+        times, _, due_ms = self.tries
+        if not due_ms:
+            return Hint(self.consumer, 0, self.since_ms, self.key_hash)
+        if times > MAX_HINT_LEVEL and self.count < BUSY_KEY_RECORDS:
+            return None
+        return Hint(self.consumer, min(max(times, 1), MAX_HINT_LEVEL), due_ms, self.key_hash)
+
+    def is_held(self, now_ms: float) -> bool:
+        return self.holder is not None and (self.hold_until_ms or 0) >= now_ms
+
+    def one_more(self, now_ms: float) -> Tries:
+        """Return the schedule that includes an attempt starting now."""
+        times, first_ms = self.tries.times + 1, self.tries.first_ms or round(now_ms)
+        wait_ms = DAY_MS if now_ms - first_ms >= DAY_MS else self._wait_ms(times)
+        return Tries(times, first_ms, round(now_ms) + wait_ms)
+
+    def after_failure(self, now_ms: float) -> Tries:
+        """Return the schedule after an attempt that failed without killing its process."""
+        tries = self.one_more(now_ms)
+        if self.count < BUSY_KEY_RECORDS or tries.rests:
+            return tries
+        return tries._replace(due_ms=min(tries.due_ms, round(now_ms) + BUSY_KEY_WAIT_MS))
+
+    def may_retry_early(self, now_ms: float) -> bool:
+        times, first_ms, due_ms = self.tries
+        tried_ms = due_ms - (DAY_MS if due_ms - first_ms >= 2 * DAY_MS else self._wait_ms(times))
+        waited_ms = now_ms + SCHEDULE_TOLERANCE_MS - tried_ms
+        return self.holder is None and waited_ms >= MIN_EARLY_RETRY_MS
+
+    def _wait_ms(self, times: int) -> int:
+        """1, 2, 4, ... minutes, up to a limit of 30 to 60 minutes. The limit differs by key, so
+        that one of many keys is due soon after an outage ends."""
+        max_ms = HOUR_MS * (1 + int(self.key_hash[:4], 16) / 0xFFFF) / 2
+        return round(min(MINUTE_MS << (times - 1), max_ms)) if times else 0

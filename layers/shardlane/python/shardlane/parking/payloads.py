@@ -1,0 +1,108 @@
+"""Payloads that do not fit into one DynamoDB item."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections import deque
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Any
+
+from shardlane.dynamodb import Item, typed
+from shardlane.errors import ParkingError
+from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload, digest_of
+from shardlane.parking.table import Table, new_client, parking_errors
+
+MAX_REMEMBERED = 1_000
+"""Interrupted uploads, and parts that await deletion, that one process remembers."""
+
+
+class LargePayloads:
+    """Splits a payload into parts, which are written before their record and deleted after it.
+
+    The parts are named after the record's ``rev``, so deleting them cannot affect a later parking
+    of the same record. Payloads that an earlier release stored in S3 are read and deleted too.
+    """
+
+    def __init__(self, table: Table, s3: Any = None) -> None:
+        self._table = table
+        self._s3 = s3
+        self._lock = threading.Lock()
+        self._interrupted: dict[tuple[str, ...], tuple[str, int]] = {}
+        """The ``rev`` and the next part of each upload that an error interrupted."""
+        self._undeleted: deque[Item] = deque(maxlen=MAX_REMEMBERED)
+
+    def write(self, record: Parked, data: bytes) -> Parked:
+        """Write the parts, resuming an interrupted upload. A partition accepts about 1 MB per
+        second, so throttling is the normal case for a large record."""
+        upload = (record.consumer, record.key_hash, record.place, digest_of(data))
+        starts = range(0, len(data), MAX_ITEM_PAYLOAD_BYTES)
+        with self._lock:
+            rev, written = self._interrupted.pop(upload, (record.rev, 0))
+        record = replace(record, data=None, parts=len(starts), rev=rev)
+        try:
+            for start in starts[written:]:
+                part = typed({"data": data[start : start + MAX_ITEM_PAYLOAD_BYTES]})
+                self._table.put(_part_id(record, written) | part)
+                written += 1
+        except ParkingError:
+            with self._lock:
+                self._interrupted[upload] = (rev, written)
+                if len(self._interrupted) > MAX_REMEMBERED:
+                    del self._interrupted[next(iter(self._interrupted))]
+            raise
+        return record
+
+    def read(self, record: Parked) -> bytes:
+        if record.stored is not None:
+            return self._read_object(record.stored)
+        items = self._table.query(_parts_pk(record))
+        if len(items) != record.parts:
+            raise ParkingError(
+                f"{self._table.where}: a part of record {record.sequence_number} is missing"
+            )
+        return b"".join(item["data"]["B"] for item in items)
+
+    def delete(self, *records: Parked) -> None:
+        """Delete the payloads of deleted records. The next call retries throttled parts."""
+        for record in records:
+            self._undeleted.extend(_part_id(record, number) for number in range(record.parts))
+            if record.stored is not None:
+                bucket, key, _ = record.stored
+                with suppress(ParkingError), parking_errors(f"bucket {bucket}"):
+                    self._s3_client().delete_object(Bucket=bucket, Key=key)
+        while (part := self._next_undeleted()) is not None:
+            try:
+                self._table.delete(part)
+            except ParkingError:
+                self._undeleted.append(part)
+                return
+
+    def _next_undeleted(self) -> Item | None:
+        with self._lock:
+            return self._undeleted.popleft() if self._undeleted else None
+
+    def _read_object(self, stored: StoredPayload) -> bytes:
+        with parking_errors(f"bucket {stored.bucket}"):
+            response = self._s3_client().get_object(Bucket=stored.bucket, Key=stored.key)
+            with closing(response["Body"]) as body:
+                payload: bytes = body.read()
+        if hashlib.sha256(payload).hexdigest() != stored.sha256:
+            raise ParkingError(
+                f"bucket {stored.bucket}: {stored.key} does not match the parked record's checksum"
+            )
+        return payload
+
+    def _s3_client(self) -> Any:
+        with self._lock:
+            self._s3 = self._s3 or new_client("s3")
+            return self._s3
+
+
+def _parts_pk(record: Parked) -> str:
+    return f"part#{record.consumer}#{record.rev}"
+
+
+def _part_id(record: Parked, number: int) -> Item:
+    return typed({"pk": _parts_pk(record), "sk": f"{number:04}"})

@@ -1,0 +1,188 @@
+"""A parked record, as every store keeps it."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from shardlane.errors import BadRecord
+from shardlane.parking.keys import key_hash
+from shardlane.record import OURS, Record, entry_json, has_custom_entry, own_key
+
+T = TypeVar("T")
+
+UNKNOWN = "unknown"
+"""Replaces a field that a damaged record does not provide."""
+MAX_ITEM_PAYLOAD_BYTES = 350_000
+"""A DynamoDB item holds 400 KB, of which keys, reasons and tracebacks need a part."""
+
+
+def place_of(sequence_number: str, sub_sequence_number: int) -> str:
+    """Return text that sorts like the two numbers. The KCL allows 129 digits for the first."""
+    return f"{sequence_number.zfill(129)}#{sub_sequence_number:010}"
+
+
+def new_token() -> str:
+    """Return a random identifier for a revision, a hold or an attempt."""
+    return os.urandom(8).hex()
+
+
+def digest_of(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
+class StoredPayload(NamedTuple):
+    """A payload in S3, where an earlier release stored what did not fit into an item."""
+
+    bucket: str
+    key: str
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parked:
+    """One record in the parking lot."""
+
+    consumer: str
+    key: str
+    """The record's order key."""
+    partition_key: str | None = None
+    """Set only if it differs from the order key; empty for a record that has none."""
+    stream: str
+    source_arn: str
+    shard_id: str
+    sequence_number: str
+    sub_sequence_number: int
+    variant: int = 0
+    """Distinguishes records that have the same position but different payloads."""
+    arrival_ms: int
+    data: bytes | None
+    """None if the payload is too large for an item; the store's ``payload`` reads it."""
+    parts: int = 0
+    """The number of separate items that hold the payload."""
+    stored: StoredPayload | None = None
+    whole_event: bool = False
+    """Whether the payload is the event entry as JSON, because the other fields cannot rebuild
+    that entry."""
+    digest: str = ""
+    """Identifies the data as delivered, even after an operator has replaced it."""
+    reason: str
+    traceback: str = ""
+    first_reason: str = ""
+    """The original failure, if a redrive has failed differently since."""
+    first_traceback: str = ""
+    attempts: int
+    parked_ms: int
+    replaced_ms: int = 0
+    """When an operator last replaced the payload, or 0."""
+    rev: str
+    """Changes whenever the record is parked or replaced, so that a redrive deletes only the
+    revision that it handled."""
+
+    @property
+    def key_hash(self) -> str:
+        return key_hash(self.key)
+
+    @property
+    def place(self) -> str:
+        """Unique within the key, and sorted in processing order."""
+        place = f"{place_of(self.sequence_number, self.sub_sequence_number)}#{self.shard_id}"
+        return f"{place}#{self.variant:06}" if self.variant else place
+
+    @property
+    def delivered_digest(self) -> str:
+        """``digest``, computed if an earlier release stored none; empty if that is impossible."""
+        if self.digest or self.data is None or self.whole_event or self.replaced_ms:
+            return self.digest
+        return digest_of(self.data)
+
+    def is_replay_of(self, stored: Parked) -> bool:
+        """Return whether ``stored``, which occupies this record's place, is the same record."""
+        return stored.delivered_digest in ("", self.delivered_digest)
+
+    def record(self, payload: bytes) -> Record:
+        """Rebuild the record as it was delivered, from the result of the store's ``payload``."""
+        if self.whole_event:
+            record = Record.from_event(json.loads(payload))
+            if record.sub_sequence_number != self.sub_sequence_number:
+                record = record.with_sub_sequence_number(self.sub_sequence_number)
+            return record.with_order_key(self.key)
+        partition_key: str | None = self.key
+        if self.partition_key is not None:
+            partition_key = self.partition_key or None
+        elif self.key == own_key(self.sequence_number, self.sub_sequence_number):
+            partition_key = None
+        return Record(
+            stream=self.stream,
+            shard_id=self.shard_id,
+            sequence_number=self.sequence_number,
+            sub_sequence_number=self.sub_sequence_number,
+            partition_key=partition_key,
+            data=payload,
+            arrival_ms=self.arrival_ms,
+            source_arn=self.source_arn,
+        ).with_order_key(self.key)
+
+
+def parked_of(
+    record: Record,
+    *,
+    consumer: str,
+    reason: str,
+    attempts: int,
+    now_ms: float,
+    rev: str,
+    traceback: str = "",
+) -> Parked:
+    """Convert a record for storage. A damaged or enriched record keeps its whole event entry."""
+    data = _readable(lambda: record.data, None)
+    payload, whole_event = (entry_json(record), True) if data is None else _payload_of(record)
+    key = record.order_key
+    return Parked(
+        consumer=consumer,
+        key=key,
+        partition_key=None if record.partition_key == key else record.partition_key or "",
+        stream=_readable(lambda: record.stream, UNKNOWN),
+        source_arn=record.source_arn,
+        shard_id=_readable(lambda: record.shard_id, UNKNOWN),
+        sequence_number=record.sequence_number,
+        sub_sequence_number=record.sub_sequence_number,
+        arrival_ms=_readable(lambda: record.arrival_ms, 0),
+        data=payload,
+        whole_event=whole_event,
+        digest=digest_of(payload if data is None else data),
+        reason=reason,
+        traceback=traceback,
+        attempts=attempts,
+        parked_ms=round(now_ms),
+        rev=rev,
+    )
+
+
+def _payload_of(record: Record) -> tuple[bytes, bool]:
+    """Return what to store for a readable record, and whether that is its whole entry."""
+    ours = record._event.get(OURS) if record._event is not None else None
+    # "source" is the stream record from which the function derived this one.
+    with suppress(TypeError, ValueError, KeyError, RecursionError):
+        if has_custom_entry(record) or (isinstance(ours, dict) and "source" in ours):
+            entry = json.loads(entry_json(record))
+            # The handler may have changed the entry; the record has what was delivered.
+            entry["kinesis"]["data"] = base64.b64encode(record.data).decode("ascii")
+            entry["kinesis"]["sequenceNumber"] = record.sequence_number
+            if record.partition_key is not None:
+                entry["kinesis"]["partitionKey"] = record.partition_key
+            return json.dumps(entry).encode(), True
+    return record.data, False
+
+
+def _readable(read: Callable[[], T], otherwise: T) -> T:
+    try:
+        return read()
+    except BadRecord:
+        return otherwise

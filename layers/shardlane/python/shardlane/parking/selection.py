@@ -1,0 +1,211 @@
+"""Chooses the keys that a scheduled redrive tries, at a cost that is bounded for any lot.
+
+A lot that fits into one page is tried in the order in which its keys became due. In a larger lot,
+a run alternates between hints, which name recently parked keys, and a sweep, which continues
+through all keys from a stored cursor and counts them on its way.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, field
+
+from shardlane.parking.keys import HOUR_MS, MAX_HINT_LEVEL, SCHEDULE_TOLERANCE_MS, Hint, ParkedKey
+from shardlane.parking.lot import OpenLot
+
+PAGE_KEYS = 100
+MAX_SWEPT_KEYS = 5_000
+"""Keys that one run reads in the sweep."""
+MAX_HINTS = 500
+"""Hints of one level that one run reads."""
+MAX_EARLY_FAILURES = 3
+"""Consecutive failures after which keys of an error class are no longer tried early."""
+MAX_RECOVERED_CLASSES = 20
+
+
+@dataclass(slots=True)
+class Census:
+    """What the alarms need to know about a set of parked keys."""
+
+    keys: int = 0
+    resting: int = 0
+    oldest_ms: int | None = None
+
+    def add(self, key: ParkedKey) -> None:
+        self.keys += 1
+        self.resting += key.tries.rests
+        if self.oldest_ms is None or key.since_ms < self.oldest_ms:
+            self.oldest_ms = key.since_ms
+
+    def at_least(self, other: Census) -> Census:
+        times = [each for each in (self.oldest_ms, other.oldest_ms) if each is not None]
+        return Census(
+            max(self.keys, other.keys), max(self.resting, other.resting), min(times, default=None)
+        )
+
+
+@dataclass(slots=True)
+class SweepState:
+    """What one run leaves for the next. Concurrent runs may overwrite each other's state."""
+
+    cursor: str = ""
+    current: Census = field(default_factory=Census)
+    """The keys up to the cursor."""
+    complete: Census = field(default_factory=Census)
+    """The last complete pass."""
+    hints_first: bool = False
+    """Alternates between runs, in case a run has time for only one key."""
+    recovered: dict[str, float] = field(default_factory=dict)
+    """Error classes whose keys are tried early, with the time of their last success."""
+
+    @classmethod
+    def parse(cls, text: str) -> SweepState:
+        """Read a saved state. Without a usable one, the sweep starts from the beginning."""
+        try:
+            values = json.loads(text)
+            return cls(
+                **values | {name: Census(**values[name]) for name in ("current", "complete")}
+            )
+        except (ValueError, TypeError, KeyError):
+            return cls()
+
+
+def move_hint(lot: OpenLot, old: Hint | None, new: Hint | None) -> None:
+    if new is not None and new != old:
+        lot.call(lot.store.put_hint, new)
+    if old is not None and old != new:
+        lot.call(lot.store.delete_hint, old)
+
+
+class Selection:
+    """The keys of one run. Creating it reads the first page of keys and the saved state."""
+
+    def __init__(self, lot: OpenLot, now_ms: Callable[[], float]) -> None:
+        self._lot, self._now_ms = lot, now_ms
+        first = lot.first_page(PAGE_KEYS)
+        self._is_large, self._first_page = first.truncated, first.keys
+        saved = lot.call(lot.store.sweep_state, lot.consumer) if first.keys else ""
+        state = SweepState.parse(saved)
+        self._saved = asdict(state)
+        since_ms = now_ms() - HOUR_MS
+        state.recovered = {name: ms for name, ms in state.recovered.items() if ms > since_ms}
+        state.hints_first = not state.hints_first
+        self._state = state if self._is_large else SweepState(recovered=state.recovered)
+        self._chosen: set[str] = set()
+        self._early: set[str] = set()
+        """Keys of the current claim that are not due."""
+        self._early_successes = 0
+        self._early_failures: dict[str, int] = {}
+        sources = [self._hinted(), self._swept()] if self._is_large else [self._listed()]
+        self._sources = deque(sources if state.hints_first else reversed(sources))
+
+    def take(self) -> Iterator[ParkedKey]:
+        """Yield keys for one claim. After its results, another call may yield more."""
+        self._early.clear()
+        while len(self._early) < MAX_EARLY_FAILURES + self._early_successes:
+            if (key := self._next()) is None:
+                return
+            self._chosen.add(key.key)
+            if not key.tries.is_due(self._now_ms()):
+                self._early.add(key.key)
+            yield key
+
+    def succeeded(self, key: ParkedKey) -> None:
+        """Note a handled record, which suggests that the key's kind of failure is fixed."""
+        recovered = self._state.recovered
+        recovered[key.error_class] = self._now_ms()
+        if len(recovered) > MAX_RECOVERED_CLASSES:
+            del recovered[min(recovered, key=recovered.__getitem__)]
+        self._early_failures.pop(key.error_class, None)
+        self._early_successes += key.key in self._early
+
+    def failed(self, key: ParkedKey) -> None:
+        if key.tries.is_due(self._now_ms()):
+            return
+        failures = self._early_failures.get(key.error_class, 0) + 1
+        self._early_failures[key.error_class] = failures
+        self._early_successes = 0
+        if failures >= MAX_EARLY_FAILURES:
+            self._state.recovered.pop(key.error_class, None)
+
+    def released(self, key: ParkedKey) -> None:
+        if key.key in self._first_page:
+            self._first_page[key.key] = key
+
+    def lifted(self, key: ParkedKey) -> None:
+        self._first_page.pop(key.key, None)
+        state = self._state
+        counted = [state.complete, *([state.current] if key.key_hash <= state.cursor else [])]
+        for census in counted:
+            census.keys = max(0, census.keys - 1)
+            census.resting = max(0, census.resting - key.tries.rests)
+
+    def census(self) -> Census:
+        """Count the parked keys. In a large lot the figures lag by up to one pass of the sweep."""
+        census = Census()
+        for key in self._first_page.values():
+            census.add(key)
+        return census.at_least(self._state.current).at_least(self._state.complete)
+
+    def save(self) -> None:
+        is_empty = not (self._is_large or self._first_page)
+        state = asdict(SweepState() if is_empty else self._state)
+        if state != self._saved:
+            self._lot.call(self._lot.store.save_sweep_state, self._lot.consumer, json.dumps(state))
+            self._saved = state
+
+    def _next(self) -> ParkedKey | None:
+        while self._sources:
+            source = self._sources.popleft()
+            if (key := next(filter(self._is_wanted, source), None)) is not None:
+                self._sources.append(source)
+                return key
+        # A success in this run may have qualified keys that were passed over.
+        return next(filter(self._is_wanted, self._first_page.values()), None)
+
+    def _is_wanted(self, key: ParkedKey) -> bool:
+        if key.key in self._chosen:
+            return False
+        now_ms, recovered = self._now_ms(), self._state.recovered
+        if key.tries.is_due(now_ms):
+            return True
+        return bool(recovered) and key.error_class in recovered and key.may_retry_early(now_ms)
+
+    def _listed(self) -> Iterator[ParkedKey]:
+        keys = self._first_page.values()
+        return iter(sorted(keys, key=lambda key: (key.tries.due_ms, key.since_ms)))
+
+    def _hinted(self) -> Iterator[ParkedKey]:
+        """Yield the keys with the fewest failures first: they are the most likely to recover."""
+        lot = self._lot
+        for level in range(MAX_HINT_LEVEL + 1):
+            until_ms = self._now_ms() + SCHEDULE_TOLERANCE_MS
+            hints = lot.call(lot.store.hints, lot.consumer, level, MAX_HINTS)
+            due = [hint for hint in hints if not level or hint.time_ms <= until_ms]
+            for start in range(0, len(due), PAGE_KEYS):
+                page = due[start : start + PAGE_KEYS]
+                keys = lot.find_hashes(hint.key_hash for hint in page)
+                for hint in page:
+                    key = keys.get(hint.key_hash)
+                    if key is None:
+                        move_hint(lot, hint, None)
+                    elif key.key not in self._chosen and not key.is_held(self._now_ms()):
+                        move_hint(lot, hint, key.hint)  # Repairs a stale hint.
+                        yield key
+
+    def _swept(self) -> Iterator[ParkedKey]:
+        lot, state = self._lot, self._state
+        start, has_wrapped = state.cursor, False
+        for _ in range(MAX_SWEPT_KEYS // PAGE_KEYS):
+            page = lot.call(lot.store.keys, lot.consumer, PAGE_KEYS, state.cursor)
+            for key in page:
+                state.cursor = key.key_hash
+                state.current.add(key)
+                yield key
+            if len(page) < PAGE_KEYS:
+                state.cursor, state.current, state.complete = "", Census(), state.current
+                if has_wrapped or not start:
+                    return
+                has_wrapped = True

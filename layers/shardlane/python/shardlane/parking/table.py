@@ -1,0 +1,171 @@
+"""Requests to the parking table, with botocore's errors translated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import boto3
+from botocore import exceptions
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+
+from shardlane.dynamodb import Item, typed
+from shardlane.errors import ParkingError, StoreUnavailable, is_transient
+
+_CONDITION_FAILED = "ConditionalCheckFailed"
+"""The cancellation reason; the error of a single write has ``Exception`` at its end."""
+
+
+@contextmanager
+def parking_errors(where: str) -> Iterator[None]:
+    """Raises what ``botocore`` raises as ``StoreUnavailable`` or ``ParkingError``."""
+    try:
+        yield
+    except ClientError as error:
+        kind = StoreUnavailable if is_transient(error.response) else ParkingError
+        raise kind(f"{where}: {error}") from error
+    except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
+        # No connection, or no answer in time.
+        raise StoreUnavailable(f"{where}: {error}") from error
+    except BotoCoreError as error:
+        raise ParkingError(f"{where}: {error}") from error
+
+
+def _false_conditions(error: ClientError, where: str) -> list[bool]:
+    """For each write of a cancelled transaction, whether its condition was false.
+
+    Raises ``StoreUnavailable`` if any write was in conflict or throttled: then the conditions say
+    nothing about a repetition. Other errors are raised as they are.
+    """
+    if error.response["Error"]["Code"] != "TransactionCanceledException":
+        raise error
+    reasons: list[Any] = error.response.get("CancellationReasons", [])
+    codes = [reason.get("Code", "None") for reason in reasons]
+    if is_transient(error.response):
+        raise StoreUnavailable(f"{where}: transaction cancelled: {', '.join(codes)}") from error
+    if set(codes) - {"None"} != {_CONDITION_FAILED}:
+        raise ParkingError(f"{where}: transaction rejected: {error}") from error
+    return [code == _CONDITION_FAILED for code in codes]
+
+
+def new_client(service: Any) -> Any:
+    """Create a client that fails fast. The caller retries, because it knows the deadline."""
+    config = Config(connect_timeout=1, read_timeout=2, retries={"total_max_attempts": 1})
+    return boto3.client(service, config=config)
+
+
+class Table:
+    """A table with the string keys ``pk`` and ``sk``. Every read is strongly consistent."""
+
+    def __init__(self, name: str, client: Any = None) -> None:
+        self.name = name
+        self.where = f"table {name}"
+        self._may_batch_get = True
+        with parking_errors(self.where):
+            self.client = client or new_client("dynamodb")
+
+    def get(self, key: Item) -> Item | None:
+        item: Item | None = self._call("get_item", Key=key, ConsistentRead=True).get("Item")
+        return item
+
+    def get_some(self, pk: str, sks: Sequence[str]) -> dict[str, Item | None]:
+        """Read at least one of the items. The result omits the sort keys that were not read."""
+        keys = [typed({"pk": pk, "sk": sk}) for sk in sks]
+        response = self._batch_get(keys) if self._may_batch_get else None
+        if response is None:
+            return {sks[0]: self.get(keys[0])}
+        # The table may be addressed by name or by ARN, so the response's own key is not used.
+        found: dict[str, Item | None] = dict.fromkeys(sks)
+        for items in response["Responses"].values():
+            found.update((item["sk"]["S"], item) for item in items)
+        for request in response.get("UnprocessedKeys", {}).values():
+            for key in request["Keys"]:
+                del found[key["sk"]["S"]]
+        if not found:
+            raise StoreUnavailable(f"{self.where}: BatchGetItem was throttled")
+        return found
+
+    def query(
+        self, pk: str, limit: int | None = None, after: str = "", *, ascending: bool = True
+    ) -> list[Item]:
+        pages = self._pages(pk, limit, after, ScanIndexForward=ascending)
+        return [item for page in pages for item in page["Items"]]
+
+    def count(self, pk: str, limit: int | None = None) -> int:
+        return sum(page["Count"] for page in self._pages(pk, limit, "", Select="COUNT"))
+
+    def put(self, item: Item, condition: str = "", **values: Any) -> bool:
+        """Write an item and return whether the condition held."""
+        return self._call("put_item", Item=item, **expression(condition, values)) is not None
+
+    def delete(self, key: Item, condition: str = "", **values: Any) -> bool:
+        """Delete an item and return whether the condition held."""
+        return self._call("delete_item", Key=key, **expression(condition, values)) is not None
+
+    def update(self, key: Item, update: str, condition: str = "", **values: Any) -> Item | None:
+        """Return the updated item, or None if the condition did not hold."""
+        response = self._call(
+            "update_item",
+            Key=key,
+            UpdateExpression=update,
+            ReturnValues="ALL_NEW",
+            **expression(condition, values),
+        )
+        return None if response is None else response["Attributes"]
+
+    def transact(self, writes: Sequence[tuple[str, Mapping[str, Any]]]) -> list[bool]:
+        """Apply all writes or none. Return, for each, whether its condition was false."""
+        items = [{action: {"TableName": self.name, **request}} for action, request in writes]
+        with parking_errors(self.where):
+            try:
+                self.client.transact_write_items(TransactItems=items)
+            except ClientError as error:
+                return _false_conditions(error, self.where)
+        return [False] * len(writes)
+
+    def _batch_get(self, keys: list[Item]) -> Any:
+        """Return None if the role lacks BatchGetItem, which earlier releases did not grant."""
+        request = {self.name: {"Keys": keys, "ConsistentRead": True}}
+        with parking_errors(self.where):
+            try:
+                return self.client.batch_get_item(RequestItems=request)
+            except ClientError as error:
+                if not error.response["Error"]["Code"].startswith("AccessDenied"):
+                    raise
+        self._may_batch_get = False
+        return None
+
+    def _pages(self, pk: str, limit: int | None, after: str, **request: Any) -> Iterator[Any]:
+        request |= {
+            "ConsistentRead": True,
+            "KeyConditionExpression": "pk = :pk AND sk > :after" if after else "pk = :pk",
+            "ExpressionAttributeValues": typed({":pk": pk} | ({":after": after} if after else {})),
+        }
+        while limit is None or limit > 0:
+            page = self._call("query", **request | ({"Limit": limit} if limit else {}))
+            yield page
+            if "LastEvaluatedKey" not in page:
+                return
+            limit = None if limit is None else limit - page["Count"]
+            request["ExclusiveStartKey"] = page["LastEvaluatedKey"]
+
+    def _call(self, operation: str, **request: Any) -> Any:
+        """Return the response, or None if the condition of a write was false."""
+        with parking_errors(self.where):
+            try:
+                return getattr(self.client, operation)(TableName=self.name, **request)
+            except ClientError as error:
+                if error.response["Error"]["Code"] != f"{_CONDITION_FAILED}Exception":
+                    raise
+                return None
+
+
+def expression(condition: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the request fields for a condition and for the values of its ``:name`` fields."""
+    request: dict[str, Any] = {"ConditionExpression": condition} if condition else {}
+    if values:
+        named = {f":{name}": value for name, value in values.items()}
+        request["ExpressionAttributeValues"] = typed(named)
+    return request
