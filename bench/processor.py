@@ -1,10 +1,9 @@
-"""How fast a batch goes through our processor, beside Powertools' ``BatchProcessor``.
+"""Compares the processor's time per batch with that of Powertools' ``BatchProcessor``.
 
     python -m bench.processor
 
-Both run the same events in turns in this process, and of each the best round counts, so that what
-else the machine does hardly matters. Prints ratios and whether each meets its target; the exit
-status is 1 if one does not.
+Both process the same events alternately in one process, and the best round of each counts. The
+exit status is 1 if a ratio misses its target.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 
 from aws_lambda_powertools.utilities.batch import (
@@ -26,14 +26,17 @@ from aws_lambda_powertools.utilities.batch import (
 )
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
-from shardlane import KeyedBatchProcessor, Record
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
+from shardlane.parking.stores import MemoryParkingStore
+from shardlane.telemetry import BatchMetrics
 
 SEQUENCE = 49_664_051_873_519_278_542_133_817_302_411_582_104_963_780_128_145_801_218
 IO_S = 0.010
 IO_WORKERS = 16
+CONTEXT: Any = SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000)
 
 Event = dict[str, Any]
-Invocation = Callable[[Event], None]
+Invocation = Callable[[Event, Any], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Result:
             each / self.records * 1e6 for each in (self.ours_s, self.powertools_s)
         )
         return (
-            f"{self.name:52} {ours_us:9.2f} {theirs_us:9.2f} µs a record  ratio {self.ratio:5.3f} "
+            f"{self.name:52} {ours_us:9.2f} {theirs_us:9.2f} µs/record  ratio {self.ratio:5.3f} "
             f"({1 / self.ratio:5.2f} times as fast), at most {self.most_ratio:5.3f}: "
             f"{'met' if self.met else 'MISSED'}"
         )
@@ -92,8 +95,10 @@ def _entry(number: int, key: str) -> dict[str, Any]:
     }
 
 
-def decoding() -> tuple[Invocation, Invocation]:
-    """Ours and theirs, each with the handler that its own documentation shows."""
+def decoding(
+    *, parks: bool = False, entrypoint: bool = False, same_handler: bool = False
+) -> tuple[Invocation, Invocation]:
+    """Both processors, each with the handler from its own documentation unless ``same_handler``."""
 
     def handle(record: Record) -> None:
         record.json()
@@ -101,7 +106,14 @@ def decoding() -> tuple[Invocation, Invocation]:
     def handle_powertools(record: KinesisStreamRecord) -> None:
         record.kinesis.data_as_json()
 
-    return _invocation(KeyedBatchProcessor(), handle), _invocation(_powertools(), handle_powertools)
+    processor = KeyedBatchProcessor()
+    if parks:
+        lot = ParkingLot(consumer="bench", store=MemoryParkingStore())
+        processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
+        processor.metrics = BatchMetrics(lot.consumer, write=lambda line: None)
+    ours = _invocation(processor, handle_powertools if same_handler else handle)
+    theirs = _invocation(_powertools(), handle_powertools)
+    return (processor.entrypoint(ours) if entrypoint else ours), theirs
 
 
 def waiting() -> tuple[Invocation, Invocation]:
@@ -119,9 +131,9 @@ def _powertools() -> BatchProcessor:
 
 
 def _invocation(processor: BasePartialBatchProcessor, handler: Callable[[Any], None]) -> Invocation:
-    def invoke(event: Event) -> None:
+    def invoke(event: Event, context: Any) -> None:
         response = process_partial_response(
-            event=event, record_handler=handler, processor=processor
+            event=event, record_handler=handler, processor=processor, context=context
         )
         assert response == {"batchItemFailures": []}
 
@@ -148,27 +160,32 @@ def compare(
 def _seconds(invoke: Invocation, event: Event, calls: int) -> float:
     began_s = time.perf_counter()
     for _ in range(calls):
-        invoke(event)
+        invoke(event, CONTEXT)
     return (time.perf_counter() - began_s) / calls
 
 
 def measured(rounds: int) -> Sequence[Result]:
-    return [
-        compare(
-            "JSON decoded, 100 records, 1 worker",
-            decoding(),
-            event_of(100, 50),
-            rounds=10 * rounds,
-            calls=10,
-            most_ratio=1.0,
+    setups = {
+        "stop": decoding(),
+        "park": decoding(parks=True),
+        "park, entrypoint": decoding(parks=True, entrypoint=True),
+        "park, entrypoint, unchanged handler": decoding(
+            parks=True, entrypoint=True, same_handler=True
         ),
-        compare(
-            "JSON decoded, 10,000 records, 1 worker",
-            decoding(),
-            event_of(10_000, 1_000),
-            rounds=rounds,
-            calls=1,
-            most_ratio=1.0,
+    }
+    sizes = ((event_of(100, 50), 100 * rounds), (event_of(10_000, 1_000), rounds))
+    return [
+        *(
+            compare(
+                f"{len(event['Records']):,} records, {name}",
+                pair,
+                event,
+                rounds=repeats,
+                calls=1,
+                most_ratio=1.0,
+            )
+            for name, pair in setups.items()
+            for event, repeats in sizes
         ),
         compare(
             "10 ms of I/O, 100 records of 50 keys, 16 workers",
@@ -185,7 +202,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.processor", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
-    print(f"{'':52} {'ours':>9} {'theirs':>9}")
+    print(f"{'':52} {'shardlane':>9} {'Powertools':>9}")
     results = measured(given.rounds)
     for result in results:
         print(result)

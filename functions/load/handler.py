@@ -2,7 +2,7 @@
 network is in the figures.
 
 The event is ``{"load": {…}, "start_ms": …, "from_ms": …, "until_ms": …}``: the experiment's load
-(``shardlane.load.LoadPlan`` as a JSON object), the wall clock at its start (epoch milliseconds, by
+(a ``LoadPlan`` as a JSON object), the wall clock at its start (epoch milliseconds, by
 this function's clock) and the part of it to send, in milliseconds from the start. The answer counts
 what was sent and names what was not. ``{"clock": true}`` is answered with ``{"now_ms": …}``.
 
@@ -26,7 +26,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from shardlane import BadEvent
 from shardlane.clock import SystemClock
-from shardlane.load import MOST_SENDERS, load_plan, send
+from shardlane.measurement.load import MOST_SENDERS, load_plan, send
 
 RETRIES = {"mode": "standard", "max_attempts": 3}
 """As the published producer: a put has four attempts."""

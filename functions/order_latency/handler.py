@@ -16,7 +16,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import BadEvent, KeyedBatchProcessor, Record, failure_policy
 from shardlane.clock import SystemClock
-from shardlane.latency import MESSAGE, load_payload_of, log_fields_of, sample_of
+from shardlane.measurement.latency import MESSAGE, load_payload_of, log_fields_of, sample_of
 from shardlane.telemetry import BatchMetrics
 
 LABEL = os.environ["LABEL"]
@@ -38,12 +38,13 @@ processor.metrics = BatchMetrics(os.environ.get("PARKING_CONSUMER") or LABEL)
 clock = SystemClock()
 
 
+@processor.entrypoint
 @logger.inject_lambda_context
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     """Returns the lowest sequence number that is to be delivered again, if there is one."""
     records = event.get("Records") if isinstance(event, dict) else None
     if not isinstance(records, list):
-        raise BadEvent("the event has no list Records; is the source a Kinesis mapping?")
+        raise BadEvent("the event has no Records list; expected an event from a Kinesis mapping")
     if not records:
         return {"batchItemFailures": []}
 

@@ -59,12 +59,14 @@ def test_a_model_of_the_whole_record_is_what_handlers_get() -> None:
     assert reported(run(processor, event, handler)) == 2
     assert seen == [("a", 1, "eu-west-1"), ("c", 7, "eu-west-1")]
     (failure,) = processor.outcome.first_failures
-    assert failure.reason == "BadRecord: data is no OrderRecord: kinesis.data.n: int_parsing"
+    assert (
+        failure.reason == "BadRecord: data is not a valid OrderRecord: kinesis.data.n: int_parsing"
+    )
 
 
 def test_what_is_no_model_is_refused_at_once() -> None:
     wrong: Any = Order.model_validate
-    with pytest.raises(SettingsError, match="allowed is a pydantic model class"):
+    with pytest.raises(SettingsError, match="must be a Pydantic model class"):
         KeyedBatchProcessor(model=wrong)
 
 
@@ -137,5 +139,5 @@ def test_a_policy_that_is_none_is_refused_with_what_is_allowed(wrong: Any) -> No
 
 @pytest.mark.parametrize("wrong", [None, "order-parking"])
 def test_park_needs_a_lot(wrong: Any) -> None:
-    with pytest.raises(SettingsError, match=r"allowed is a ParkingLot"):
+    with pytest.raises(SettingsError, match=r"must be a ParkingLot"):
         FailurePolicy.park(wrong)

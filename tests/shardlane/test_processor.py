@@ -274,7 +274,7 @@ def test_an_event_of_another_service_is_refused() -> None:
     "wrong", [{"workers": 0}, {"workers": 257}, {"workers": "2"}, {"margin_ms": -1}]
 )
 def test_settings_are_checked_at_once(wrong: dict[str, Any]) -> None:
-    with pytest.raises(SettingsError, match="allowed is"):
+    with pytest.raises(SettingsError, match=r"must be .* got"):
         KeyedBatchProcessor(**wrong)
 
 

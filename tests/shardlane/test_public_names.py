@@ -23,6 +23,7 @@ PUBLIC = {
     "SettingsError",
     "ShardlaneError",
     "failure_policy",
+    "is_redrive",
 }
 
 

@@ -69,7 +69,10 @@ def test_a_record_that_does_not_fit_fails_alone() -> None:
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b'{"number": "secret"}', "data is no Order: number: int_parsing, customer: missing"),
+        (
+            b'{"number": "secret"}',
+            "data is not a valid Order: number: int_parsing, customer: missing",
+        ),
         (b'{"number": 1, "customer": ""}', "customer: string_too_short"),
         (b"secret", "data: json_invalid"),
         (b"\xff", "data: json_invalid"),
@@ -102,5 +105,5 @@ def test_another_kind_of_model_will_do() -> None:
             return json_data.decode().upper()
 
     assert value_of(record(b"x"), Upper) == "X"
-    with pytest.raises(BadRecord, match=r"data is no Upper: ValueError$"):
+    with pytest.raises(BadRecord, match=r"data is not a valid Upper: ValueError$"):
         value_of(record(b""), Upper)

@@ -60,7 +60,12 @@ def reported(response: Any) -> int | None:
 
 
 class Context:
-    """Lambda's context: only the time that is left, which a test sets."""
+    """Lambda's context, with a remaining time that the test sets."""
+
+    function_name = "orders"
+    memory_limit_in_mb = 128
+    invoked_function_arn = "arn:aws:lambda:eu-west-1:123456789012:function:orders"
+    aws_request_id = "request-1"
 
     def __init__(self, left_ms: float = 30_000) -> None:
         self.left_ms = left_ms

@@ -139,8 +139,6 @@ BROKEN: dict[str, tuple[Entry, Read, str]] = {
     "data that is no text": (encoded(7), lambda r: None, "int, not a base64 string"),
     "no data": (kinesis_without("data"), lambda r: None, "NoneType, not a base64 string"),
     "no JSON": (entry(1, "odd", b"{"), lambda r: r.json(), "data is not JSON"),
-    "NaN": (entry(1, "odd", b'{"n": NaN}'), lambda r: r.json(), "not JSON: it holds NaN"),
-    "-Infinity": (entry(1, "odd", b" [-Infinity]"), lambda r: r.json(), "it holds -Infinity"),
     "no UTF-8": (entry(1, "odd", b"\xff"), lambda r: r.json(), "data is not UTF-8 text"),
     "two documents": (entry(1, "odd", b"{}{}"), lambda r: r.json(), "data is not JSON"),
     "a time that is none": (

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from shardlane import BadEvent
-from shardlane.latency import samples_in_text
+from shardlane.measurement.latency import samples_in_text
 
 ROOT = Path(__file__).parents[3]
 HANDLER = ROOT / "functions" / "order_latency" / "handler.py"
@@ -172,7 +172,7 @@ def test_an_empty_batch_is_a_success(function: Function) -> None:
 
 @pytest.mark.parametrize("wrong", [{}, {"Records": None}, {"Records": "many"}, [], None])
 def test_a_malformed_event_is_refused_with_what_is_missing(wrong: Any, function: Function) -> None:
-    with pytest.raises(BadEvent, match="no list Records"):
+    with pytest.raises(BadEvent, match="no Records list"):
         function(wrong)
 
 

@@ -11,7 +11,7 @@ from bench.processor import Result
 
 def test_both_processors_take_the_benchmarks_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processor, "IO_S", 0.0)
-    for pair in (processor.decoding(), processor.waiting()):
+    for pair in (processor.decoding(parks=True, entrypoint=True), processor.waiting()):
         result = processor.compare(
             "few", pair, processor.event_of(4, 2), rounds=1, calls=1, most_ratio=1.0
         )

@@ -179,7 +179,7 @@ def test_a_record_that_is_in_the_lot_already_quarantines_its_key(driver: Driver)
 
     def die_before(name: str) -> None:
         if name == "park_first" and not memory.keys(CONSUMER):
-            memory.park_first(parked_key("a"), parked(0, "a"))
+            memory.park_first(parked_key("a"), parked(0, "a", data=b'{"n": 0}'))
 
     handler = Handler(0)
     result, _ = driver.run(parking(hooked(memory, die_before)), event_of("aab"), handler)
@@ -230,7 +230,7 @@ def test_a_gate_that_came_and_went_lets_the_record_be_tried_again(driver: Driver
 def test_nothing_starts_while_the_quarantine_cannot_be_read(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("shardlane.processor.PATIENCE_WITHOUT_DEADLINE_S", 0.01)
+    monkeypatch.setattr("shardlane.runner.STORE_TIMEOUT_S", 0.01)
     monkeypatch.setattr("tests.support.entries.Context.get_remaining_time_in_millis", _short)
     outage, handler = Outage(keys=10**6), Handler()
     result, processor = driver.run(parking(outage.store), event_of("ab"), handler)
@@ -290,7 +290,7 @@ def test_an_invocation_answers_in_time_although_the_store_never_does(
     silence.set()
     assert left_ms > 0
     assert reported(response) == 0
-    assert "did not answer in the time that is left" in caplog.text
+    assert "did not respond before the deadline" in caplog.text
 
 
 def test_a_store_that_comes_back_in_time_costs_only_time(driver: Driver) -> None:
@@ -303,7 +303,9 @@ def test_a_store_that_comes_back_in_time_costs_only_time(driver: Driver) -> None
 def test_a_record_that_cannot_be_parked_holds_up_the_shard(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardlane.parking.lot.PATIENCE", Backoff(first_ms=1e9, most_ms=1e9))
+    monkeypatch.setattr(
+        "shardlane.parking.retries.STORE_BACKOFF", Backoff(first_ms=1e9, most_ms=1e9)
+    )
     for call in ("park_first", "park_behind"):
         outage = Outage(**{call: 10**6})
         outage.memory.park_first(parked_key("b"), parked(-1, "b"))
@@ -400,32 +402,26 @@ def test_records_without_a_key_run_side_by_side() -> None:
     assert reported(response) is None
 
 
-# The breaker
+# Credit
 
 
-def test_an_outage_parks_no_more_than_the_breaker_lets(
-    driver: Driver, store: MemoryParkingStore
-) -> None:
-    keys = "abcdefghij"
-    handler = Handler(*range(10))
-    result, processor = driver.run(parking(store), event_of(keys), handler)
+def test_an_outage_parks_one_key_and_later_batches_share_the_credit(driver, store):
+    event, handler = event_of("abcdefghij"), Handler(*range(10), error=ConnectionError())
+    result, processor = driver.run(parking(store), event, handler, clock=SteppedClock())
     assert result is not None
-    assert len(store.keys(CONSUMER)) == 5
-    assert processor.outcome.parked == 5
+    assert processor.outcome.parked == 1
     assert processor.outcome.too_many_fail
-    assert processor.outcome.failed > 5
+    assert reported(process_partial_response(event, handler, processor)) is not None
+    assert len(store.keys(CONSUMER)) == 1
 
 
-def test_the_breaker_allows_a_share_of_many_keys(driver: Driver, store: MemoryParkingStore) -> None:
+def test_successes_pay_for_parking_any_failure(store):
     letters = "".join(chr(ord("A") + number) for number in range(40))
-    result, processor = driver.run(parking(store), event_of(letters), Handler(*range(12)))
+    handler = Handler(*range(0, 40, 2), error=ConnectionError())
+    result, processor = Driver("inline").run(parking(store), event_of(letters), handler)
     assert result is None
     assert not processor.outcome.too_many_fail
-    assert len(store.keys(CONSUMER)) == 12
-    store = MemoryParkingStore()
-    result, _ = driver.run(parking(store), event_of(letters), Handler(*range(13)))
-    assert result is not None
-    assert len(store.keys(CONSUMER)) == 12
+    assert len(store.keys(CONSUMER)) == 20
 
 
 def test_one_key_that_fails_again_and_again_is_no_outage(
@@ -437,12 +433,12 @@ def test_one_key_that_fails_again_and_again_is_no_outage(
     assert processor.outcome.dropped == 20
 
 
-def test_an_outage_drops_no_more_than_the_breaker_lets(driver: Driver) -> None:
-    result, processor = driver.run(
-        FailurePolicy.drop(), event_of("abcdefghij"), Handler(*range(10))
-    )
+@pytest.mark.parametrize(("error", "dropped"), [(ConnectionError(), 0), (ValueError(), 100)])
+def test_dropping_is_limited_while_nothing_succeeds(driver, error, dropped):
+    handler = Handler(*range(120), error=error)
+    result, processor = driver.run(FailurePolicy.drop(), event_of("abcdefghij" * 12), handler)
     assert result is not None
-    assert processor.outcome.dropped == 5
+    assert processor.outcome.dropped == dropped
 
 
 def test_what_a_handler_drops_itself_is_never_held_back(driver: Driver) -> None:
@@ -554,15 +550,17 @@ def test_a_handler_that_fails_after_the_answer_parks_nothing(store: MemoryParkin
     clock, release = SteppedClock(), threading.Event()
 
     def handler(record: Record) -> None:
-        if record.partition_key == "a":
+        if record.json()["n"] == 0:
             clock.now_s += 0.3  # nothing starts after 0.4 s, the caller leaves at 0.5 s
             return
         clock.now_s += 0.21  # too short a run to be blamed for the time-out
         release.wait(PATIENCE_S)
         raise RuntimeError("boom")
 
-    processor = KeyedBatchProcessor(on_failure=parking(store), margin_ms=200, clock=clock)
-    assert reported(in_time(processor, "ab", handler, left_ms=600)) == 1
+    processor = KeyedBatchProcessor(
+        workers=2, on_failure=parking(store), margin_ms=200, clock=clock
+    )
+    assert reported(in_time(processor, "aa", handler, left_ms=600)) == 1
     release.set()
     for thread in threading.enumerate():
         if thread.name.startswith("shardlane-"):

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from shardlane.errors import ParkingError as ParkingError
     from shardlane.errors import SettingsError as SettingsError
     from shardlane.errors import ShardlaneError as ShardlaneError
+    from shardlane.event import is_redrive as is_redrive
     from shardlane.outage import Outage as Outage
     from shardlane.parking.lot import ParkingLot as ParkingLot
     from shardlane.policy import Drop as Drop
@@ -34,6 +35,7 @@ _HOMES = {
     "errors": ("BadEvent", "BadRecord", "ParkingError", "SettingsError", "ShardlaneError"),
     "parking.lot": ("ParkingLot",),
     "environment": ("failure_policy",),
+    "event": ("is_redrive",),
     "outage": ("Outage",),
     "backoff": ("Backoff",),
     "policy": ("Drop", "FailurePolicy", "Park"),
@@ -57,6 +59,7 @@ __all__ = [
     "SettingsError",
     "ShardlaneError",
     "failure_policy",
+    "is_redrive",
 ]
 
 

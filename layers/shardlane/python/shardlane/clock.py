@@ -22,12 +22,20 @@ class Clock(Protocol):
 class SystemClock:
     """The machine's clocks."""
 
+    skipped_s = 0.0
+    """Virtual time that the pytest fixture has let pass between invocations."""
+
     monotonic_s = staticmethod(time.monotonic)
     sleep_s = staticmethod(time.sleep)
 
     @staticmethod
     def wall_ms() -> float:
         return time.time() * 1000.0
+
+
+def elapsed_s(clock: Clock) -> float:
+    """Return the monotonic time for state that outlives an invocation."""
+    return clock.monotonic_s() + (clock.skipped_s if isinstance(clock, SystemClock) else 0.0)
 
 
 LEAST_MARGIN_MS, MOST_MARGIN_MS = 500.0, 5_000.0

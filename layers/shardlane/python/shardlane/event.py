@@ -2,89 +2,172 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from functools import cached_property
 from typing import Any, Final, NoReturn
 
 from shardlane.errors import BadEvent, BadRecord
-from shardlane.record import OURS, RawRecord, Record, own_key
+from shardlane.record import OURS, RawRecord, Record
 
 AGGREGATE_BASE64: Final = "84maw"
-"""How the base64 of every payload that may be an aggregate starts: 30 of the 32 bits of its magic
-number. Only then the module that unpacks aggregates is needed."""
+"""The base64 prefix of every KPL aggregate: 30 of the 32 bits of its magic number."""
+
+
+def is_redrive(event: Any) -> bool:
+    """Return whether a Lambda event is a redrive request instead of a batch from the stream.
+
+    The redrive schedule and ``shardlane redrive`` send such requests. A request contains one
+    placeholder record, and must be passed to the processor unchanged. A function decorated with
+    ``@processor.entrypoint`` never receives one.
+
+    Args:
+        event: Any Lambda event, as a dictionary or a Powertools data class.
+
+    Example:
+        ```python
+        if not is_redrive(event):
+            event = decompress(event)
+        return process_partial_response(event, record_handler, processor, context)
+        ```
+    """
+    return isinstance(event, Mapping) and asks_for_redrive(event.get("Records"))
+
+
+def asks_for_redrive(entries: Any) -> bool:
+    """Return whether an event's ``Records`` are a redrive request."""
+    if not isinstance(entries, list | tuple) or not entries:
+        return False
+    return isinstance(marker_of(entries[0]).get("redrive"), dict)
+
+
+def marker_of(entry: Any) -> Mapping[str, Any]:
+    """Return the fields that shardlane added to an entry. Entries from the stream have none."""
+    marker = entry.get(OURS) if isinstance(entry, Mapping) else None
+    return marker if isinstance(marker, dict) else {}
 
 
 class EventRecords:
-    """A Lambda event's records by position, in the event's order.
+    """The user records of a Lambda event, indexed by their position in stream order.
 
-    An aggregated record is replaced by the records in it, each with the outer sequence number.
-    A ``Record`` is made when it is asked for and not kept: a batch may hold 10,000, and making
-    all of them first costs more than the rest of the processing.
+    An aggregate is replaced by the records in it, each with the outer sequence number. A ``Record``
+    is created on first use, because a batch can hold 10,000.
     """
 
-    __slots__ = ("_sources", "keys", "sequence_numbers")
-
-    def __init__(self, entries: Sequence[RawRecord]) -> None:
-        """Raises ``BadEvent`` for an entry without a sequence number: nothing could be reported
-        for it. A record with any other damage stays in and fails when its data is read."""
+    def __init__(self, entries: Iterable[RawRecord] = ()) -> None:
+        """Raise ``BadEvent`` for an entry without a sequence number, which could not be reported
+        to Lambda. A record with any other defect fails alone when it is processed."""
         self.keys: list[str] = []
         """The order key of each position."""
         self.sequence_numbers: list[str] = []
-        """The outer number of each position."""
-        self._sources: list[RawRecord | Record] = []
+        self.entries: list[RawRecord] = []
+        self.created: dict[int, Record] = {}
+        keys, numbers, kept = self.keys, self.sequence_numbers, self.entries
         for index, entry in enumerate(entries):
             try:
                 kinesis = entry["kinesis"]
-                sequence_number = kinesis["sequenceNumber"]
+                number = kinesis["sequenceNumber"]
                 key = kinesis.get("partitionKey")
                 data = kinesis.get("data")
             except (KeyError, TypeError, AttributeError):
-                _refuse(index, entry)
-            if type(sequence_number) is not str or not sequence_number.isdecimal():
-                _refuse(index, entry)
-            self.keys.append(key if type(key) is str else own_key(sequence_number))
-            self.sequence_numbers.append(sequence_number)
-            self._sources.append(entry)
-            if type(data) is str and data.startswith(AGGREGATE_BASE64) and _is_whole(entry):
-                self._unpack_last()
+                _reject(index, entry)
+            if type(number) is not str or not (number.isascii() and number.encode().isdigit()):
+                _reject(index, entry)
+            if (type(data) is not str or data[:5] == AGGREGATE_BASE64) and self._unpack(entry):
+                continue
+            keys.append(key if type(key) is str else Record.from_event(entry).order_key)
+            numbers.append(number)
+            kept.append(entry)
+        if len(set(numbers)) < len(numbers):
+            self._number_parts()
+
+    @classmethod
+    def of(cls, records: Iterable[Record]) -> EventRecords:
+        """Wrap records that already have their identity and order key."""
+        wrapped = cls()
+        for record in records:
+            wrapped._append(record)
+        return wrapped
 
     def record(self, position: int) -> Record:
-        source = self._sources[position]
-        if type(source) is Record:
-            return source
-        return Record.from_event(source)
+        record = self.created.get(position)
+        if record is None:
+            record = self.created[position] = Record.from_event(self.entries[position])
+        return record
 
-    def _unpack_last(self) -> None:
+    def set_key(self, position: int, key: str) -> None:
+        self.keys[position] = key
+        self.record(position).with_order_key(key)
+
+    @cached_property
+    def positions(self) -> Mapping[str, list[int]]:
+        """The positions of each sequence number."""
+        positions = defaultdict(list)
+        for position, number in enumerate(self.sequence_numbers):
+            positions[number].append(position)
+        return dict(positions)
+
+    def _append(self, record: Record) -> None:
+        self.created[len(self.keys)] = record
+        self.keys.append(record.order_key)
+        self.sequence_numbers.append(record.sequence_number)
+        self.entries.append(record.to_event())
+
+    def _unpack(self, entry: RawRecord) -> bool:
+        """Append the records of an aggregate. Return False if the entry is not one."""
         from shardlane.aggregate import unpack
 
-        outer = self.record(len(self.keys) - 1)
+        if _is_user_record(entry):
+            return False
+        outer = Record.from_event(entry)
         try:
             inner = unpack(outer.data)
         except BadRecord:
-            return  # not base64: fails alone, with this reason, when its data is read
-        if inner is None:
-            return
-        for column in (self.keys, self.sequence_numbers, self._sources):
-            column.pop()
-        for sub_sequence_number, each in enumerate(inner):
-            self.keys.append(each.partition_key)
-            self.sequence_numbers.append(outer.sequence_number)
-            self._sources.append(outer.inner(sub_sequence_number, each.partition_key, each.data))
+            return False
+        for sub_sequence_number, each in enumerate(inner or ()):
+            self._append(_inner(outer, sub_sequence_number, each.partition_key, each.data))
+        return inner is not None
+
+    def _number_parts(self) -> None:
+        """Give sub-sequence numbers to entries that the function split from one record.
+
+        Equal payloads are numbered too: two equal parts are two records, not a replay.
+        """
+        for positions in self.positions.values():
+            distinct = {id(self.entries[each]) for each in positions}
+            if len(distinct) == 1:
+                continue
+            if len({self.record(each).sub_sequence_number for each in positions}) == len(distinct):
+                continue
+            for number, position in enumerate(positions):
+                record = self.record(position).with_sub_sequence_number(number)
+                self.created[position], self.keys[position] = record, record.order_key
 
 
-def _is_whole(entry: RawRecord) -> bool:
-    """Whether it is as a mapping delivers it. What comes back from the parking lot was unpacked
-    before it was parked; what a mapping gave up, and is sent once more, was not."""
-    ours = entry.get(OURS)
-    return not isinstance(ours, dict) or not (ours.keys() & {"redrive", "sub_sequence_number"})
+def _inner(outer: Record, sub_sequence_number: int, key: str, data: bytes) -> Record:
+    try:
+        return outer.inner(sub_sequence_number, key, data)
+    except BadRecord:  # a missing field, such as eventSourceARN, fails only a handler that reads it
+        entry = outer.to_event()
+        kinesis = {**entry["kinesis"], "partitionKey": key, "data": b64encode(data).decode()}
+        marker = {**marker_of(entry), "sub_sequence_number": sub_sequence_number}
+        return Record.from_event({**entry, "kinesis": kinesis, OURS: marker})
 
 
-def _refuse(index: int, entry: Any) -> NoReturn:
+def _is_user_record(entry: RawRecord) -> bool:
+    """Whether the entry was already taken out of an aggregate, and must not be unpacked again."""
+    return bool(
+        marker_of(entry).keys() & {"redrive", "sub_sequence_number"}
+        or entry["kinesis"].get("aggregated")
+    )
+
+
+def _reject(index: int, entry: Any) -> NoReturn:
     source = entry.get("eventSource") if isinstance(entry, dict) else None
     if source is not None and source != "aws:kinesis":
-        raise BadEvent(
-            f"Records[{index}] comes from {source!r}; only 'aws:kinesis' is handled here"
-        )
+        raise BadEvent(f"Records[{index}] comes from {source!r}; only 'aws:kinesis' is supported")
     raise BadEvent(
         f"Records[{index}] has no kinesis.sequenceNumber of decimal digits; "
-        "is this the event of a Kinesis event source mapping?"
+        "expected an event from a Kinesis event source mapping"
     )

@@ -39,7 +39,7 @@ class BatchOutcome(NamedTuple):
     too_many_fail: bool
     """Whether a record was left unsettled because too many keys are failing or parked."""
     parked_keys: int | None
-    """A lower bound on the number of parked keys; None if the parking lot was not read."""
+    """The number of parked keys; None if the lot was not read or has too many to count."""
     oldest_parked_ms: int | None
     """When the oldest of these keys was parked, in epoch milliseconds; None if no key was parked
     before this batch."""

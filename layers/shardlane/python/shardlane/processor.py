@@ -1,9 +1,4 @@
-"""The processor that plugs into Powertools' ``process_partial_response``.
-
-A record's life in Lambda, in order: ``process`` reads the event's records (``batch``), learns which
-keys are parked, has the handlers called (``workers``) and says what became of the batch;
-``response`` names the record from which Lambda is to deliver again.
-"""
+"""The processor that plugs into Powertools' ``process_partial_response``."""
 
 from __future__ import annotations
 
@@ -11,265 +6,368 @@ import logging
 import os
 import random
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import cached_property
-from math import isfinite
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from functools import wraps
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
-from shardlane.batch import Batch, BatchOutcome
-from shardlane.clock import Clock, Deadline, SystemClock, deadline_of, remaining_ms
-from shardlane.errors import SettingsError, ShardlaneError, StoreUnavailable
-from shardlane.event import EventRecords
-from shardlane.policy import FailurePolicy, OnFailure, Policies, reason_of
+from shardlane.bulk import MAX_BULK_SIZE
+from shardlane.calls import Handler, is_async
+from shardlane.clock import Clock, SystemClock, remaining_ms
+from shardlane.errors import ParkingError, ShardlaneError
+from shardlane.event import EventRecords, asks_for_redrive, is_redrive
+from shardlane.outcome import BatchOutcome
+from shardlane.policy import FailurePolicy, OnFailure, Policies
 from shardlane.powertools import Processed
-from shardlane.record import OURS, RawRecord, Record, is_of_whole_record, value_of
+from shardlane.record import RawRecord, Record, powertools_classes
+from shardlane.runner import Runner
+from shardlane.source_event import SourceEvent
 from shardlane.telemetry import BatchMetrics, log_outcome
-from shardlane.workers import (
-    MOST_WORKERS,
-    Call,
-    Handler,
-    KeptLoop,
-    attempt,
-    attempt_async,
-    bound_to,
-    is_async,
-    run_in_turn,
-    run_on_loop,
-    run_on_threads,
-)
+from shardlane.validation import check_callable, check_integer, check_number, env_flag, invalid
+from shardlane.workers import MAX_WORKERS
 
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
-    from shardlane.parking.lot import OpenLot
+    from shardlane.parking.keys import ParkedKey
+    from shardlane.parking.lot import ParkingLot
+    from shardlane.parking.redrive import Redrive
     from shardlane.record import Model
+    from shardlane.replay import Replay
     from shardlane.telemetry import FailureLogger
 
-PATIENCE_WITHOUT_DEADLINE_S = 30.0
-"""How long a parking store that is unavailable is asked again where no context sets a time."""
+powertools_classes()  # makes isinstance(record, KinesisStreamRecord) true
 
 
-@dataclass(eq=False, slots=True)
-class _Invocation:
-    """What one invocation gave us, and later its outcome."""
+class _Invocation(Processed):
+    """The input and the results of one batch."""
 
-    entries: Sequence[RawRecord]
-    handler: Handler
-    context: Any
-    batch: Batch | None = None
-    outcome: BatchOutcome | None = None
-    answer: Any = None
-    """To an event that asks for a redrive."""
+    def __init__(self) -> None:
+        super().__init__()
+        self.records: list[RawRecord] | None = None
+        self.handler: Any = None
+        self.lambda_context: Any = None
+        self.outcome: BatchOutcome | None = None
+        self.batch_response: Any = {"batchItemFailures": []}
+
+
+class _Local(threading.local):
+    def __init__(self) -> None:
+        self.invocation = _Invocation()
+
+
+class _FunctionCall(NamedTuple):
+    """What ``entrypoint`` shares with ``process`` while the function runs."""
+
+    source: SourceEvent
+    replay: Replay | None
+    drain_quotas: dict[ParkedKey, int]
+
+
+def _per_thread(name: str) -> Any:
+    """An attribute of Powertools' processor, kept separately for each calling thread."""
+    return property(
+        lambda self: getattr(self._local.invocation, name),
+        lambda self, value: setattr(self._local.invocation, name, value),
+    )
 
 
 class KeyedBatchProcessor(BasePartialBatchProcessor):
-    """Processes a Kinesis batch by partition key.
+    """Processes a Kinesis batch in order by key. Replaces Powertools' ``BatchProcessor``.
 
-    Records of one key are started in stream order and one at a time; a later one is never started
-    while an earlier one is unfinished or failed. The response names the lowest unsettled sequence
-    number and nothing else, also if every record failed.
+    A record starts only after every earlier record with the same key was handled or dropped. The
+    response reports the lowest unsettled sequence number. Handlers can be synchronous or async.
 
-    An instance keeps nothing from one invocation to the next but its event loop, if its handlers
-    are async. ``async_process_partial_response`` works too; either takes plain and async handlers.
+    Args:
+        event_type: Must be ``EventType.KinesisDataStreams``.
+        model: A Pydantic model of the payload, available as ``record.value``. With a model of the
+            whole record (``KinesisDataStreamRecord``), the handler receives the model instead.
+        raise_on_entire_batch_failure: Raise Powertools' ``BatchProcessingError`` when a failure
+            leaves every record of the batch unsettled.
+        workers: The number of concurrent handler calls, 1 to 256. One worker runs on the calling
+            thread. More run on threads, or as tasks if the handler is async.
+        on_failure: A ``FailurePolicy``, or a mapping from exception classes to policies. The
+            default is ``FailurePolicy.stop()``.
+        bulk_size: Pass the handler a list of up to this many records, 1 to 10,000.
+        key: A function that returns a record's order key, such as an ID from its payload. Records
+            are then ordered and parked by partition key and order key together.
+        margin_ms: How long before the function's timeout to stop starting records. The default is
+            a tenth of the remaining time, from 500 to 5,000.
+        latency_metric: Publish ``ArrivalToHandlerLatency``. The default is the environment variable
+            ``LATENCY_METRIC``.
+        log_keys: Include partition keys in the failure log.
+        error_messages: Set to False to omit exception messages from logs and parked records.
+        logger: A standard or Powertools logger. The default is the ``shardlane`` logger.
+        clock: Replaces the system clock in tests.
+        draw: Replaces ``random.random`` in tests.
+
+    Raises:
+        SettingsError: An argument is invalid.
+
+    Example:
+        ```python
+        lot = ParkingLot(table="orders-parking", consumer="billing")
+        processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
+
+
+        @processor.entrypoint
+        def lambda_handler(event, context):
+            return process_partial_response(event, record_handler, processor, context)
+        ```
     """
+
+    records = _per_thread("records")
+    lambda_context = _per_thread("lambda_context")
+    handler = _per_thread("handler")
+    success_messages = _per_thread("success_messages")
+    fail_messages = _per_thread("fail_messages")
+    exceptions = _per_thread("exceptions")
+    batch_response = _per_thread("batch_response")
 
     def __init__(
         self,
         event_type: EventType = EventType.KinesisDataStreams,
+        model: Model | None = None,
+        raise_on_entire_batch_failure: bool = False,
         *,
         workers: int = 1,
         on_failure: OnFailure | None = None,
+        bulk_size: int | None = None,
+        key: Callable[[Record], object] | None = None,
         margin_ms: float | None = None,
-        model: Model | None = None,
+        latency_metric: bool | None = None,
         log_keys: bool = False,
+        error_messages: bool = True,
         logger: FailureLogger | None = None,
         clock: Clock | None = None,
         draw: Callable[[], float] = random.random,
     ) -> None:
-        """``event_type``: as Powertools' processor has it; only Kinesis is read. ``workers``:
-        handlers at once, 1 to 256; more than 1 run in threads, or as tasks if they are async.
-        ``on_failure``: default ``FailurePolicy.stop()``. ``margin_ms``: how long before the
-        function's time-out nothing more starts; default a tenth of its time, 500 to 5,000.
-        ``model``: a pydantic model of the data, found in ``record.value``; for one of a whole
-        record (``KinesisDataStreamRecord``) handlers get the model itself. ``log_keys``: whether
-        partition keys may be logged. ``logger``: default the standard ``shardlane`` logger.
-
-        Raises ``SettingsError`` naming what is not allowed.
-        """
-        super().__init__(EventType.KinesisDataStreams, raise_on_entire_batch_failure=False)
-        # Made when they are asked for, by __getattr__.
-        del self.success_messages, self.fail_messages, self.exceptions
+        self._local = _Local()
+        super().__init__(event_type, raise_on_entire_batch_failure=raise_on_entire_batch_failure)
         if event_type is not EventType.KinesisDataStreams:
-            raise SettingsError(f"event_type={event_type}: allowed is EventType.KinesisDataStreams")
-        if not (isinstance(workers, int) and 1 <= workers <= MOST_WORKERS):
-            raise SettingsError(f"workers={workers!r}: allowed is 1 to {MOST_WORKERS}, whole")
+            raise invalid("event_type", "EventType.KinesisDataStreams", event_type)
         if model is not None and not callable(getattr(model, "model_validate_json", None)):
-            raise SettingsError(f"model={model!r}: allowed is a pydantic model class")
-        if margin_ms is not None and margin_ms < 0:
-            raise SettingsError(f"margin_ms={margin_ms!r}: allowed is 0 or more milliseconds")
-        self._workers = workers
-        self._policies = Policies(on_failure if on_failure is not None else FailurePolicy.stop())
-        self._margin_ms = margin_ms
-        self._model = model
+            raise invalid("model", "a Pydantic model class", model)
+        if bulk_size is not None:
+            check_integer("bulk_size", bulk_size, 1, MAX_BULK_SIZE)
+        if key is not None and (not callable(key) or is_async(key)):
+            raise invalid("key", "a synchronous function that takes a record", key)
+        if latency_metric is None:
+            latency_metric = env_flag(os.environ, "LATENCY_METRIC")
+        self._runner = Runner(
+            workers=check_integer("workers", workers, 1, MAX_WORKERS),
+            margin_ms=None if margin_ms is None else check_number("margin_ms", margin_ms),
+            policies=_policies(on_failure, error_messages),
+            bulk_size=bulk_size,
+            key=key,
+            model=model,
+            latency_metric=latency_metric,
+            clock=clock if clock is not None else SystemClock(),
+            draw=draw,
+        )
         self._log_keys = log_keys
         self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
-        self._clock = clock if clock is not None else SystemClock()
-        self._draw = draw
-        self._loop = KeptLoop()
-        self._local = threading.local()
+        self._function_call: ContextVar[_FunctionCall] = ContextVar("shardlane.function_call")
         self.metrics: BatchMetrics | None = None
-        """Told of every invocation's outcome. A processor that parks has one from the start, with
-        the lot's consumer as its dimension: a lot that nobody looks at is a loss in slow motion."""
-        if self._policies.lot is None and "PARKING_TABLE" in os.environ:
-            # A policy that parks no longer: what is still parked must not be overtaken.
-            from shardlane.environment import lot_of
-
-            self._policies.lot = lot_of(os.environ)
-        lot = self._policies.lot
-        if lot is not None:
+        """Publishes the metrics of each batch. Set with a parking lot or a latency metric."""
+        if (lot := self._runner.policies.lot) is not None:
             self.metrics = BatchMetrics(lot.consumer)
-            lot.open()  # when the sandbox starts, not in an invocation
+            lot.open()  # during initialization, not in the first invocation
+        elif latency_metric:
+            function = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", "default")
+            self.metrics = BatchMetrics(os.environ.get("PARKING_CONSUMER") or function)
+
+    def entrypoint(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Make redrives safe for a Lambda function. Use it as the outermost decorator.
+
+        The function never receives a redrive request. When parked records are due, it receives
+        them as ordinary events, possibly several in one invocation. A parked record is deleted only
+        after its handler succeeded and the function returned. Other events pass through unchanged.
+
+        Args:
+            function: The Lambda function handler, which passes its records to this processor.
+
+        Raises:
+            SettingsError: ``function`` is not a synchronous function.
+        """
+        if is_async(check_callable("entrypoint", function)):
+            raise invalid("entrypoint", "a synchronous Lambda function handler", function)
+
+        @wraps(function)
+        def lambda_handler(event: Any, context: Any = None, *args: Any, **kwargs: Any) -> Any:
+            drain_quotas: dict[ParkedKey, int] = {}
+
+            def call(event: Any, replay: Replay | None = None) -> Any:
+                shared = _FunctionCall(SourceEvent(event), replay, drain_quotas)
+                token = self._function_call.set(shared)
+                try:
+                    return function(event, context, *args, **kwargs)
+                finally:
+                    self._function_call.reset(token)
+
+            if is_redrive(event):
+                return self._replay(self._open_redrive(event["Records"], context), call)
+            response = call(event)
+            if drain_quotas:
+                invocation = self._local.invocation
+                self._drain(drain_quotas, context, lambda run: self._replay(run, call))
+                self._local.invocation = invocation
+            return response
+
+        return lambda_handler
 
     def __call__(
-        self, records: Sequence[RawRecord], handler: Handler, lambda_context: Any = None
+        self, records: Iterable[RawRecord], handler: Handler, lambda_context: Any = None
     ) -> Self:
-        self._local.invocation = _Invocation(records, handler, lambda_context)
+        invocation = self._local.invocation = _Invocation()
+        invocation.records, invocation.handler = list(records), handler
+        invocation.lambda_context = lambda_context
         return self
 
-    def process(self) -> Any:
-        """Runs the batch. Returns ``("success", result, event entry)`` or ``("fail", reason,
-        record)`` for each record that was started.
+    def process(self) -> list[tuple[Any, ...]]:
+        """Process the batch, or the parked records if the event is a redrive request.
 
-        Raises ``BadEvent`` for an event that is no batch, ``ParkingError`` for a lot that is not
-        set up, ``RedriveRefused`` for a redrive that is meant for another function; nothing was
-        started then.
+        Returns:
+            ``("success", result, event entry)`` or ``("fail", reason, record)`` for each record
+            that was started.
+
+        Raises:
+            BadEvent: The event is not a Kinesis batch.
+            ParkingError: The parking table or its permissions are missing, or a redrive request is
+                invalid or addressed to another consumer.
         """
-        invocation, clock = self._invocation, self._clock
-        if asks_for_redrive(invocation.entries):
-            invocation.answer = self._redrive(invocation)
-            # Its one record is a dummy: Powertools refuses an event without records.
-            invocation.entries = []
-        deadline = deadline_of(invocation.context, self._margin_ms, clock.monotonic_s())
-        records = EventRecords(invocation.entries)
-        lot = self._open_lot(deadline) if records.keys else None
-        batch = invocation.batch = Batch(
-            records, self._policies, lot, clock=clock, deadline=deadline, draw=self._draw
-        )
-        if lot is None or _knows_parked_keys(batch, lot):
-            self._run(batch, invocation)
-        outcome = invocation.outcome = batch.outcome()
-        log_outcome(self._failure_logger, outcome, log_keys=self._log_keys)
-        if self.metrics is not None and records.keys:
-            self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
-        processed = Processed(batch)
-        if self._has_own_handlers:
-            processed.tell(self)
-        return processed
+        invocation, call = self._local.invocation, self._function_call.get(None)
+        if invocation.records is None:
+            raise ShardlaneError("there is no batch to process: use process_partial_response")
+        if call is not None and call.replay is not None:
+            self._process_replay(invocation.records, call.replay, call.source)
+        elif asks_for_redrive(invocation.records):
+            run = self._open_redrive(invocation.records, invocation.lambda_context)
+            invocation.outcome = _NO_BATCH
+            invocation.batch_response = self._process_claims(run)
+        else:
+            self._process_batch(invocation.records, call)
+        return invocation.results
 
-    @cached_property
-    def _has_own_handlers(self) -> bool:
-        mine, base = type(self), BasePartialBatchProcessor
-        return (
-            mine.success_handler is not base.success_handler
-            or mine.failure_handler is not base.failure_handler
-        )
-
-    def async_process(self) -> Any:
+    def async_process(self) -> list[tuple[Any, ...]]:
+        """The same as ``process``, which accepts async handlers too."""
         return self.process()
 
     def response(self) -> PartialItemFailureResponse:
-        answer: Any = self._invocation.answer
-        if answer is None:
-            first = self.outcome.first_unsettled
-            answer = {"batchItemFailures": [] if first is None else [{"itemIdentifier": first}]}
-        response: PartialItemFailureResponse = answer
-        return response
+        """Return the partial batch response for the batch that this thread processed last."""
+        _ = self.outcome  # an empty response would acknowledge an unprocessed batch
+        return self.batch_response
 
     @property
     def outcome(self) -> BatchOutcome:
         """The outcome of the batch that this thread processed last."""
-        outcome = self._invocation.outcome
-        if outcome is None:
+        invocation = self._local.invocation
+        if invocation.records is None:
+            raise ShardlaneError("there is no batch: use process_partial_response")
+        if invocation.outcome is None:
             raise ShardlaneError("the batch has not been processed yet: call process() first")
-        return outcome
+        return invocation.outcome
 
     @property
-    def _invocation(self) -> _Invocation:
-        invocation: _Invocation | None = getattr(self._local, "invocation", None)
-        if invocation is None:
-            raise ShardlaneError("there is no batch: use process_partial_response")
-        return invocation
+    def lot(self) -> ParkingLot | None:
+        """The parking lot that this processor reads, if any."""
+        return self._runner.policies.lot
 
-    def _run(self, batch: Batch, invocation: _Invocation) -> None:
-        """Has the handlers called, by whom the settings ask for."""
-        call, workers = self._call(invocation), self._workers
-        if is_async(invocation.handler):
-            self._loop.run(run_on_loop(batch, call, workers))
-        elif workers > 1 or (
-            batch.settlement.policies.gives_up and isfinite(batch.deadline.leave_s)
-        ):
-            # A policy that gives up on records needs a thread for one handler, too: one that hangs
-            # on the caller's thread could not be given up.
-            run_on_threads(batch, call, workers)
-        else:
-            run_in_turn(batch, call)
+    # --- records from the stream ----------------------------------------------------------------
 
-    def _call(self, invocation: _Invocation) -> Call:
-        call, model = bound_to(invocation.handler, invocation.context), self._model
-        if model is None:
-            return call
-        if is_of_whole_record(model):
-            return lambda record: call(value_of(record, model))
-        return lambda record: call(record.with_value(value_of(record, model)))
+    def _process_batch(self, entries: list[RawRecord], call: _FunctionCall | None) -> None:
+        invocation, clock = self._local.invocation, self._runner.clock
+        context, source = invocation.lambda_context, call.source if call else None
+        batch = self._runner.run_batch(entries, invocation.handler, context, source)
+        outcome = invocation.outcome = batch.outcome()
+        first = outcome.first_unsettled
+        failures = [] if first is None else [{"itemIdentifier": first}]
+        invocation.batch_response = {"batchItemFailures": failures}
+        log_outcome(self._failure_logger, outcome, log_keys=self._log_keys)
+        if self.metrics is not None and outcome.received:
+            self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
+            if batch.latencies_ms:
+                self.metrics.write_latencies(list(batch.latencies_ms.values()), clock.wall_ms())
+        invocation.add(batch, self)
+        if self.raise_on_entire_batch_failure and outcome.failed:
+            invocation.raise_if_nothing_settled(outcome)
+        if first is None and (quotas := batch.settlement.drain_quotas()):
+            if call is None:
+                self._drain(quotas, context, self._process_claims)
+            else:
+                call.drain_quotas.update(quotas)
 
-    def _redrive(self, invocation: _Invocation) -> dict[str, Any]:
-        """Tries parked keys again, in this process."""
-        from shardlane.parking.redrive import redrive
+    # --- records from the parking lot -----------------------------------------------------------
 
-        call, is_awaited = self._call(invocation), is_async(invocation.handler)
+    def _replay(self, run: Redrive, call: Callable[[Any, Replay], Any]) -> dict[str, Any]:
+        """Send each claim through the decorated function, and commit after it returns."""
+        from shardlane.replay import Delivery
 
-        def run(record: Record) -> Exception | None:
-            if is_awaited:
-                return self._loop.run(attempt_async(call, record))
-            return attempt(call, record)
+        def invoke(replay: Replay) -> Any:
+            return call(replay.event(), replay)
 
-        return redrive(
-            invocation.entries,
-            self._policies,
-            run,
-            clock=self._clock,
-            draw=self._draw,
-            remaining_ms=lambda: remaining_ms(invocation.context),
-            metrics=self.metrics,
+        while claimed := run.claim():
+            run.commit(Delivery(claimed, invoke, self._runner.policies, run.may_start).run())
+        return run.close()
+
+    def _process_replay(
+        self, entries: list[RawRecord], replay: Replay, source: SourceEvent
+    ) -> None:
+        invocation, selected = self._local.invocation, replay.select(EventRecords(entries))
+        records, context = [record for _, record in selected], invocation.lambda_context
+        batch = self._runner.run_redriven(
+            records, invocation.handler, context, replay.may_start, source
         )
+        invocation.outcome = batch.outcome()._replace(first_unsettled=None)
+        invocation.add(batch, self)
+        replay.add_results([index for index, _ in selected], batch.attempted())
 
-    def _open_lot(self, deadline: Deadline) -> OpenLot | None:
-        """The parking lot for the time of this invocation, if there is one."""
-        if self._policies.lot is None:
-            return None
-        from shardlane.parking.lot import OpenLot
+    def _process_claims(self, run: Redrive) -> dict[str, Any]:
+        """Without ``entrypoint``, commit each claim as soon as its handlers have returned."""
+        invocation = self._local.invocation
+        while claimed := run.claim():
+            batch = self._runner.run_redriven(
+                claimed, invocation.handler, invocation.lambda_context, run.may_start
+            )
+            invocation.add(batch, self)
+            run.commit(batch.attempted())
+        return run.close()
 
-        until_s = deadline.stop_s
-        if not isfinite(until_s):
-            until_s = deadline.start_s + PATIENCE_WITHOUT_DEADLINE_S
-        return OpenLot(self._policies.lot, clock=self._clock, until_s=until_s, draw=self._draw)
+    def _drain(
+        self, quotas: dict[ParkedKey, int], context: Any, redrive: Callable[[Redrive], object]
+    ) -> None:
+        """Redrive busy keys after their batch, so that they drain faster than they fill."""
+        from shardlane.parking.invocation import open_drain
 
-    # What Powertools' base class has or asks for where records are handled one by one.
+        try:
+            redrive(open_drain(quotas, self._runner.policies, **self._redrive_settings(context)))
+        except ParkingError as error:  # the batch is settled, and must not be delivered again
+            self._failure_logger.warning("Could not redrive parked keys after the batch: %s", error)
 
-    def __getattr__(self, name: str) -> Any:
-        if name not in ("success_messages", "fail_messages", "exceptions"):
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        batch = getattr(getattr(self._local, "invocation", None), "batch", None)
-        return [] if batch is None else getattr(Processed(batch), name)
+    def _open_redrive(self, entries: list[RawRecord], context: Any) -> Redrive:
+        from shardlane.parking.invocation import open_redrive
+
+        return open_redrive(entries, self._runner.policies, **self._redrive_settings(context))
+
+    def _redrive_settings(self, context: Any) -> dict[str, Any]:
+        return {
+            "clock": self._runner.clock,
+            "draw": self._runner.draw,
+            "workers": self._runner.workers,
+            "remaining_ms": lambda: remaining_ms(context),
+            "metrics": self.metrics,
+            "logger": self._failure_logger,
+        }
+
+    # --- required by Powertools' base class -----------------------------------------------------
 
     def _prepare(self) -> None:
-        """Nothing to clear: every invocation has a state of its own."""
+        """Nothing to clear: every batch has its own state."""
 
     def _clean(self) -> None:
-        """Nothing to raise: a batch that failed as a whole is a normal response."""
+        """Nothing to collect: ``process`` has built the response."""
 
     def _process_record(self, record: dict[str, Any]) -> Any:
         raise TypeError("a KeyedBatchProcessor handles a batch as a whole: call process()")
@@ -278,20 +376,16 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         raise TypeError("a KeyedBatchProcessor handles a batch as a whole: call process()")
 
 
-def asks_for_redrive(entries: Sequence[RawRecord]) -> bool:
-    """Whether the event comes from a schedule or a person, and not from a mapping."""
-    first = entries[0] if entries else None
-    ours = first.get(OURS) if isinstance(first, dict) else None
-    return isinstance(ours, dict) and "keys" in ours.get("redrive", ())
+_NO_BATCH = BatchOutcome(0, 0, 0, 0, (), 0, 0, (), None, False, None, None, None)
+"""The outcome of a redrive request, which contains no records from the stream."""
 
 
-def _knows_parked_keys(batch: Batch, lot: OpenLot) -> bool:
-    """Whether the batch may start: an earlier record of any key may be parked."""
-    try:
-        batch.settlement.parked_keys = lot.parked_keys()
-        batch.oldest_parked_ms = lot.oldest_ms
-    except StoreUnavailable as error:
-        batch.blocked = f"the parking lot cannot be read: {reason_of(error)}"
-        batch.schedule.stop()
-        return False
-    return True
+def _policies(on_failure: OnFailure | None, error_messages: bool) -> Policies:
+    on_failure = on_failure if on_failure is not None else FailurePolicy.stop()
+    policies = Policies(on_failure, error_messages=error_messages)
+    if policies.lot is None and "PARKING_TABLE" in os.environ:
+        # Records that an earlier policy parked must not be overtaken.
+        from shardlane.environment import lot_of
+
+        policies.lot = lot_of(os.environ)
+    return policies

@@ -7,8 +7,9 @@ has threads.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
+from itertools import islice
 
 
 class Schedule:
@@ -44,21 +45,60 @@ class Schedule:
                 self.running += 1
                 return position
             self._release(position)
-        while self._cursor < self._limit:
-            position = self._cursor
-            self._cursor = position + 1
-            if self._settled[position]:
+        claimed = self._claim_next()
+        if claimed is not None:
+            self.running += 1
+        return claimed
+
+    def gather(self, first: int, size: int, can_join: Callable[[int], bool]) -> list[int]:
+        """Extend ``first``, which was taken, to at most ``size`` positions in stream order.
+
+        The group holds the next records of each of its keys, without gaps. Those keys stay claimed
+        until ``disband``.
+        """
+        self._scan_remaining()
+        group, skipped, ready = [first], [], self._ready
+        followers: list[tuple[int, Iterator[int]]] = []
+        later = iter(self._claimed[self._keys[first]] or ())
+        while len(group) < size:
+            following = next((each for each in later if not self._settled[each]), self._limit)
+            if following < self._limit and can_join(following):
+                heappush(followers, (following, later))
+            while ready and (self._settled[ready[0]] or not can_join(ready[0])):
+                skipped.append(heappop(ready))
+            if ready and ready[0] < (followers[0][0] if followers else self._limit):
+                position = heappop(ready)
+                later = iter(self._claimed[self._keys[position]] or ())
+            elif followers:
+                position, later = heappop(followers)
+            else:
+                break
+            group.append(position)
+        for position in skipped:
+            heappush(ready, position)
+        return group
+
+    def disband(self, group: Sequence[int], due_s: float | None = None) -> None:
+        """Return the records that ``gather`` added; unsettled ones can start again at ``due_s``."""
+        heads = {self._keys[position]: position for position in reversed(group)}
+        for position in heads.values():
+            if position == group[0]:
                 continue
-            key = self._keys[position]
-            if key not in self._claimed:
-                self._claimed[key] = None
-                self.running += 1
-                return position
-            waiting = self._claimed[key]
-            if waiting is None:
-                waiting = self._claimed[key] = deque()
-            waiting.append(position)
-        return None
+            if self._settled[position]:
+                self._release(position)
+            elif due_s is None:
+                heappush(self._ready, position)
+            else:
+                heappush(self._due, (due_s, position))
+
+    def put_back(self, position: int) -> None:
+        """The record that was taken can start again immediately."""
+        self.running -= 1
+        heappush(self._ready, position)
+
+    def abandon(self, position: int) -> None:
+        """The record that was taken stays unsettled. Its key stays claimed; others continue."""
+        self.running -= 1
 
     def settle(self, position: int) -> None:
         """The record that was taken is done with; the next one of its key may start."""
@@ -75,7 +115,7 @@ class Schedule:
         self._cursor = count
 
     def settle_behind(self, positions: Sequence[int]) -> None:
-        """Records that were never taken are done with: they were parked behind their key."""
+        """Records that were never taken are done with: parked, or handled in a group."""
         for position in positions:
             self._settled[position] = 1
 
@@ -89,9 +129,9 @@ class Schedule:
         self.running -= 1
         self._limit = min(self._limit, position)
 
-    def stop(self) -> None:
-        """Nothing starts any more, whatever its place."""
-        self._limit = 0
+    def stop(self, position: int = 0) -> None:
+        """Nothing at or after ``position`` starts any more."""
+        self._limit = min(self._limit, position)
 
     def wake(self, now_s: float) -> None:
         """Lets the records start whose wait is over."""
@@ -120,19 +160,38 @@ class Schedule:
     def following(self, position: int, most: int) -> list[int]:
         """``position``, which was taken, and the next unsettled ones of its key that may still
         start; at most ``most``."""
-        key, found = self._keys[position], [position]
-        for each in range(position + 1, self._limit):
-            if len(found) == most:
-                break
-            if self._keys[each] == key and not self._settled[each]:
-                found.append(each)
-        return found
+        self._scan_remaining()
+        later = self._claimed[self._keys[position]] or ()
+        startable = (each for each in later if each < self._limit and not self._settled[each])
+        return [position, *islice(startable, most - 1)]
 
     def unsettled(self) -> list[int]:
         """Every position that is not settled, ascending."""
         if 0 not in self._settled:
             return []
         return [position for position, settled in enumerate(self._settled) if not settled]
+
+    def _scan_remaining(self) -> None:
+        """Move the cursor to the end, so that every key's queue is complete."""
+        while (position := self._claim_next()) is not None:
+            heappush(self._ready, position)
+
+    def _claim_next(self) -> int | None:
+        """Advance the cursor to the next record whose key is free, and claim that key."""
+        while self._cursor < self._limit:
+            position = self._cursor
+            self._cursor = position + 1
+            if self._settled[position]:
+                continue
+            key = self._keys[position]
+            if key not in self._claimed:
+                self._claimed[key] = None
+                return position
+            waiting = self._claimed[key]
+            if waiting is None:
+                waiting = self._claimed[key] = deque()
+            waiting.append(position)
+        return None
 
     def _release(self, position: int) -> None:
         """Hands the claim on the key to its next position that was met, or gives it up."""

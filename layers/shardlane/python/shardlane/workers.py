@@ -1,53 +1,87 @@
-"""Who calls the handlers of a batch: the caller's own thread, several threads, or an event loop.
+"""Runs the handlers of a batch on the caller's thread, on several threads or on an event loop.
 
-All three do the same with a ``Batch``: take a record, start it, call its handler, finish it.
+All three do the same with a ``Batch``: take a record, start it, call its handler and finish it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from math import isinf
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from shardlane.calls import (  # noqa: F401
-    Call,
-    Handler,
-    attempt,
-    attempt_async,
-    bound_to,
-    failure,
-    finished,
-    is_async,
-)
-from shardlane.errors import ShardlaneError
-
-if TYPE_CHECKING:
-    from shardlane.batch import Batch
+from shardlane.batch import Batch
+from shardlane.calls import Call, attempt, attempt_async, failure, finished, is_async  # noqa: F401
+from shardlane.errors import BadRecord, ShardlaneError
+from shardlane.record import Record
+from shardlane.timer import HandlerInterrupted, Timer
 
 T = TypeVar("T")
 
-MOST_WORKERS: Final = 256
-"""A Lambda sandbox may have 1,024 threads; beyond a few hundred they only wait for one another."""
+MAX_WORKERS: Final = 256
+"""Lambda allows 1,024 threads; more than a few hundred only compete with each other."""
 CANCEL_WAIT_S = 0.1
-"""For a cancelled handler to clean up; it comes out of the margin."""
+"""The time a cancelled handler has for cleanup. It is taken from the margin."""
 
-# --- in turn ----------------------------------------------------------------------------------
+
+def _attempt(batch: Batch, call: Call, position: int) -> tuple[Exception | None, Any]:
+    """Return the error and the result of one handler call."""
+    try:
+        result = call(batch.argument(position))
+        finished(result)
+    except BaseException as error:
+        return failure(error), None
+    return None, result
+
+
+async def _attempt_async(batch: Batch, call: Call, position: int) -> tuple[Exception | None, Any]:
+    try:
+        result = await call(batch.argument(position))
+        finished(result)
+    except BaseException as error:
+        return failure(error), None
+    return None, result
+
+
+# --- on the caller's thread -------------------------------------------------------------------
 
 
 def run_in_turn(batch: Batch, call: Call) -> None:
-    """One record after the other in stream order, with waits in place between attempts."""
-    if not batch.settlement.parked_keys and _run_to_first_failure(batch, call):
-        return
-    while (position := _after_retry_wait(batch)) is not None:
+    """Call one handler at a time, and interrupt one that overruns if the policy can settle it."""
+    deadline, delay_s = batch.deadline, None
+    if batch.settles_overruns and not isinf(deadline.leave_s):
+        delay_s = deadline.leave_s - batch.clock.monotonic_s()
+    with Timer(delay_s, (deadline.answer_s - deadline.leave_s) / 2) as timer:
+        try:
+            if not (batch.is_plain and _run_to_first_failure(batch, call, timer)):
+                _run_scheduled(batch, call, timer)
+        except HandlerInterrupted:
+            timer.in_handler = False
+            if timer.interruption is None:
+                raise  # from the timer of a processor whose handler called this one
+    if timer.interruption is not None:
+        batch.close()
+        batch.finish_overrun(timer.interruption)
+
+
+def _run_scheduled(batch: Batch, call: Call, timer: Timer) -> None:
+    while (position := _next_in_turn(batch)) is not None:
         if batch.start(position):
-            batch.finish(position, attempt(call, batch.records.record(position), batch.results))
+            timer.in_handler = True
+            error, result = _attempt(batch, call, position)
+            timer.in_handler = False
+            if timer.interruption is not None:
+                return  # the handler suppressed the interruption, so its work may be incomplete
+            batch.finish(position, error, result)
 
 
-def _after_retry_wait(batch: Batch) -> int | None:
+def _next_in_turn(batch: Batch) -> int | None:
+    if batch.continues_during_backoff and (position := batch.take()) is not None:
+        return position
     due_s = batch.schedule.next_due_s()
     if due_s is not None:
         batch.clock.sleep_s(max(0.0, due_s - batch.clock.monotonic_s()))
@@ -55,23 +89,42 @@ def _after_retry_wait(batch: Batch) -> int | None:
     return batch.take()
 
 
-def _run_to_first_failure(batch: Batch, call: Call) -> bool:
-    """The short cut for a batch that goes well: one at a time in stream order no key can get ahead
-    of itself, so the schedule need not be asked. Returns whether all that there was time for is
-    done."""
-    record_at, now_s, stop_s = batch.records.record, batch.clock.monotonic_s, batch.deadline.stop_s
-    count, results = len(batch.records.keys), batch.results
-    for position in range(count):
-        error = attempt(call, record_at(position), results)
-        if error is not None:
-            batch.schedule.settle_first(position)
-            batch.schedule.take()
-            batch.finish(position, error)
+def _run_to_first_failure(batch: Batch, call: Call, timer: Timer) -> bool:
+    """The fast path for a healthy batch, where stream order already implies key order.
+
+    Return False if the schedule has to take over.
+    """
+    now_s, stop_s, results = batch.clock.monotonic_s, batch.deadline.stop_s, batch.results
+    created, from_event = batch.records.created, Record.from_event
+    for position, entry in enumerate(batch.records.entries):
+        started_s = now_s()
+        if started_s >= stop_s and position:
+            batch.handled_first(position)
+            return True
+        record = created[position] if position in created else from_event(entry)
+        try:
+            _ = record.data
+        except BadRecord:
+            batch.handled_first(position)
             return False
-        if now_s() >= stop_s:
-            count = position + 1
-            break
-    batch.schedule.settle_first(count)
+        try:
+            timer.in_handler = True
+            result = call(record)
+            timer.in_handler = False
+            if timer.interruption is not None:
+                raise timer.interruption
+            if result is not None:
+                finished(result)
+                results[position] = result
+        except BaseException as error:
+            timer.in_handler = False
+            created[position] = record
+            batch.handled_first(position, next_started_s=started_s)
+            if timer.interruption is not None:
+                return True
+            batch.finish(position, failure(error))
+            return False
+    batch.handled_first(len(results))
     return True
 
 
@@ -90,12 +143,28 @@ def run_on_threads(batch: Batch, call: Call, workers: int) -> None:
     batch.finish_overrun()
 
 
+def _current_trace() -> Callable[[], None]:
+    """Return a function that continues the caller's X-Ray trace on another thread.
+
+    Logger and OpenTelemetry use context variables, which each thread receives as a copy. The X-Ray
+    SDK behind Powertools' Tracer uses thread-local storage instead.
+    """
+    recorder: Any = getattr(sys.modules.get("aws_xray_sdk.core"), "xray_recorder", None)
+    # get_trace_entity() logs an error or raises when no segment is open.
+    storage = getattr(getattr(recorder, "context", None), "_local", None)
+    if not getattr(storage, "entities", None):
+        return lambda: None
+    entity = recorder.get_trace_entity()
+    return lambda: recorder.set_trace_entity(entity)
+
+
 class _Threads:
     """The threads that call handlers, and the caller, who waits for them until it has to leave."""
 
     def __init__(self, batch: Batch, call: Call) -> None:
         self._batch = batch
         self._call = call
+        self._continue_trace = _current_trace()
         self._changed = threading.Condition(batch.lock)
         """For these threads: a record was finished, so that others may start."""
         self._over = threading.Condition(batch.lock)
@@ -143,13 +212,12 @@ class _Threads:
     def _work(self, position: int | None) -> None:
         batch, call = self._batch, self._call
         try:
+            self._continue_trace()
             if position is None:
                 position = self._next()
             while position is not None:
                 if batch.start(position):
-                    batch.finish(
-                        position, attempt(call, batch.records.record(position), batch.results)
-                    )
+                    batch.finish(position, *_attempt(batch, call, position))
                 position = self._next()
         except BaseException as crash:  # raised again on the caller's thread
             self.crash = crash
@@ -211,11 +279,11 @@ class _Tasks:
             if position is None:
                 position = await self._next()
             while position is not None:
-                if await self.aside(batch.is_parked(position), batch.start, position):
-                    error = await attempt_async(
-                        self._call, batch.records.record(position), batch.results
-                    )
-                    await self.aside(error is not None, batch.finish, position, error)
+                uses_store = batch.is_parked(position) or batch.counts_attempts
+                if await self.aside(uses_store, batch.start, position):
+                    error, result = await _attempt_async(batch, self._call, position)
+                    uses_store = error is not None or batch.counts_attempts
+                    await self.aside(uses_store, batch.finish, position, error, result)
                 self._changed.set()
                 position = await self._next()
         except (KeyboardInterrupt, SystemExit) as crash:
@@ -261,8 +329,8 @@ class KeptLoop:
         if asyncio._get_running_loop() is not None:
             main.close()
             raise ShardlaneError(
-                "an async handler needs an event loop of its own, and this thread runs one "
-                "already: call the function on another thread, as asyncio.to_thread does"
+                "cannot run an async handler because this thread is already running an event loop; "
+                "call the function on another thread, for example with asyncio.to_thread"
             )
         loop: asyncio.AbstractEventLoop | None = getattr(self._local, "loop", None)
         if loop is None:

@@ -1,0 +1,184 @@
+"""Runs batches with one processor's settings.
+
+``Runner.run_batch`` shows the path of a record from the stream. ``Runner.run_redriven`` is the same
+for records from the parking lot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import isfinite
+from typing import TYPE_CHECKING, Any
+
+from shardlane.batch import Batch
+from shardlane.bulk import BulkSizes, Suspects
+from shardlane.calls import Call, Handler, bound_to, is_async
+from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
+from shardlane.credit import Credit
+from shardlane.errors import BadRecord
+from shardlane.event import EventRecords, marker_of
+from shardlane.policy import Policies
+from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
+from shardlane.settlement import is_late
+from shardlane.source_event import SourceEvent
+from shardlane.workers import KeptLoop, run_in_turn, run_on_loop, run_on_threads
+
+if TYPE_CHECKING:
+    from shardlane.parking.lot import OpenLot
+    from shardlane.record import Model
+    from shardlane.redrive_batch import RedriveBatch
+
+STORE_TIMEOUT_S = 30.0
+"""How long an unavailable parking store is retried when there is no Lambda context."""
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class Runner:
+    """The validated settings of a processor, and the state it keeps between invocations."""
+
+    policies: Policies
+    workers: int
+    bulk_size: int | None
+    key: Callable[[Record], object] | None
+    model: Model | None
+    margin_ms: float | None
+    latency_metric: bool
+    clock: Clock
+    draw: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self.loop = KeptLoop()
+        now_s = partial(elapsed_s, self.clock)
+        self._credit = Credit(now_s)
+        self._suspects = Suspects(now_s)
+
+    def run_batch(
+        self,
+        entries: Sequence[RawRecord],
+        handler: Handler,
+        context: Any,
+        source: SourceEvent | None,
+    ) -> Batch:
+        """Process records from the stream."""
+        deadline = deadline_of(context, self.margin_ms, self.clock.monotonic_s())
+        records = EventRecords(entries)
+        lot = self._open_lot(deadline) if records.keys else None
+        batch = Batch(
+            records,
+            self.policies,
+            lot,
+            clock=self.clock,
+            deadline=deadline,
+            draw=self.draw,
+            credit=self._credit,
+            bulk=self._bulk(records),
+            source=source,
+            counts_attempts=lot is not None and self._may_have_crashed(records),
+            measures_latency=self.latency_metric,
+        )
+        partition_keys: list[str] = []
+        if self.key is not None:
+            partition_keys = list(records.keys)
+            batch.derive_keys(self._key_function(self.key))
+        if lot is None or batch.look_up_parked_keys(partition_keys):
+            self._call_handlers(batch, handler, context)
+        return batch
+
+    def run_redriven(
+        self,
+        claimed: Sequence[Record],
+        handler: Handler,
+        context: Any,
+        may_start: Callable[[], bool],
+        source: SourceEvent | None = None,
+    ) -> RedriveBatch:
+        """Process records from the parking lot."""
+        from shardlane.redrive_batch import RedriveBatch
+
+        records = EventRecords.of(claimed)
+        batch = RedriveBatch(
+            records,
+            self.policies,
+            may_start,
+            clock=self.clock,
+            deadline=deadline_of(context, self.margin_ms, self.clock.monotonic_s()),
+            draw=self.draw,
+            bulk=self._bulk(records),
+            source=source,
+        )
+        if self.key is not None:
+            batch.derive_keys(self._key_function(self.key))
+        self._call_handlers(batch, handler, context)
+        return batch
+
+    def _call_handlers(self, batch: Batch, handler: Handler, context: Any) -> None:
+        call = self._call(handler, context)
+        # A crash can be attributed to a record only if nothing else is running.
+        workers = 1 if batch.counts_attempts else self.workers
+        if is_async(handler):
+            self.loop.run(run_on_loop(batch, call, workers))
+        elif self.workers > 1:
+            run_on_threads(batch, call, workers)
+        else:
+            run_in_turn(batch, call)
+
+    def _call(self, handler: Handler, context: Any) -> Call:
+        call, model = (
+            bound_to(handler, context, "records" if self.bulk_size else "record"),
+            self.model,
+        )
+        if model is None:
+            return call
+        is_whole = is_of_whole_record(model)
+
+        def parsed(record: Record) -> Any:
+            value = value_of(record, model)
+            return value if is_whole else record.with_value(value)
+
+        if self.bulk_size:
+            return lambda records: call([parsed(record) for record in records])
+        return lambda record: call(parsed(record))
+
+    def _key_function(self, key: Callable[[Record], object]) -> Callable[[Record], str]:
+        from shardlane.order_key import order_key_of
+
+        model = self.model
+        if model is None or is_of_whole_record(model):
+            return partial(order_key_of, key=key)
+
+        def with_value(record: Record) -> str:
+            try:
+                record.with_value(value_of(record, model))
+            except BadRecord as invalid:
+                # A record that fails validation can still have a readable key.
+                try:
+                    return order_key_of(record, key)
+                except AttributeError:
+                    raise invalid from None
+            return order_key_of(record, key)
+
+        return with_value
+
+    def _bulk(self, records: EventRecords) -> BulkSizes | None:
+        if self.bulk_size is None:
+            return None
+        return BulkSizes(self.bulk_size, records.sequence_numbers, self._suspects)
+
+    def _may_have_crashed(self, records: EventRecords) -> bool:
+        """Whether this looks like the batch that bisecting leaves after repeated crashes."""
+        if marker_of(records.entries[0]).get("count_attempts"):
+            return True
+        is_alone = records.sequence_numbers[0] == records.sequence_numbers[-1]
+        return is_alone and is_late(records.record(0), self.clock.wall_ms())
+
+    def _open_lot(self, deadline: Deadline) -> OpenLot | None:
+        if self.policies.lot is None:
+            return None
+        from shardlane.parking.lot import OpenLot
+
+        until_s = deadline.stop_s
+        if not isfinite(until_s):
+            until_s = deadline.start_s + STORE_TIMEOUT_S
+        return OpenLot(self.policies.lot, clock=self.clock, until_s=until_s, draw=self.draw)

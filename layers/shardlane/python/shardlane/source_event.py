@@ -1,0 +1,92 @@
+"""Remembers an event as Lambda delivered it, so that parked records can be replayed.
+
+A function can decompress, deaggregate or split records before it calls the processor. A redrive
+through ``entrypoint`` runs that code again, so it needs each record in its original form.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any, Final
+
+from shardlane.errors import BadRecord
+from shardlane.event import EventRecords, marker_of
+from shardlane.record import OURS, RawRecord, Record
+
+SOURCE: Final = "source"
+"""The marker field that holds the original ``kinesis`` object of a record that was split."""
+_ENVELOPE: Final = (
+    "eventSource",
+    "eventVersion",
+    "eventID",
+    "eventName",
+    "invokeIdentityArn",
+    "awsRegion",
+    "eventSourceARN",
+    OURS,
+)
+
+
+class SourceEvent:
+    """A snapshot of an event, taken before the function can modify it in place."""
+
+    def __init__(self, event: Any) -> None:
+        try:
+            self._entries = list(event["Records"])
+            self._kinesis = [entry["kinesis"].copy() for entry in self._entries]
+        except (KeyError, TypeError, AttributeError):  # the function has other triggers too
+            self._entries, self._kinesis = [], []
+        self._unpacked: dict[str, EventRecords] = {}
+
+    def is_readable(self, record: Record) -> bool:
+        """Whether the record's data was valid base64 on delivery."""
+        source = self._by_number.get(record.sequence_number)
+        return source is not None and data_of(Record.from_event(source)) is not None
+
+    def to_park(self, record: Record, parts: int) -> Record:
+        """Return the form in which to park ``record``, one of ``parts`` with its sequence number.
+
+        This is the original record if the two correspond one to one. Otherwise it is the part
+        itself with the original attached, so a later change to how the function splits records
+        cannot make a redrive select the wrong part.
+        """
+        number, sub = record.sequence_number, record.sub_sequence_number
+        source = self._by_number.get(number)
+        if source is None:
+            return record
+        if number not in self._unpacked:
+            self._unpacked[number] = EventRecords([source])
+        originals = self._unpacked[number]
+        if parts == len(originals.keys) == 1:
+            return originals.record(0).with_order_key(record.order_key)
+        entry = record.to_event()
+        if sub < len(originals.keys) > 1:
+            original = originals.record(sub)
+            if (original.data, original.partition_key) == (data_of(record), record.partition_key):
+                return record
+            if parts == len(originals.keys) and entry["kinesis"].get("subSequenceNumber") == sub:
+                return original.with_order_key(record.order_key)
+        marker = {**marker_of(entry), "sub_sequence_number": sub, SOURCE: source["kinesis"]}
+        return Record.from_event({**entry, OURS: marker}).with_order_key(record.order_key)
+
+    @cached_property
+    def _by_number(self) -> dict[str, RawRecord | None]:
+        """None marks a sequence number that the event contains with different contents."""
+        found: dict[str, RawRecord | None] = {}
+        for entry, kinesis in zip(self._entries, self._kinesis, strict=True):
+            source, number = with_kinesis(entry, kinesis), str(kinesis.get("sequenceNumber"))
+            found[number] = source if found.get(number, source) == source else None
+        return found
+
+
+def with_kinesis(entry: RawRecord, kinesis: RawRecord) -> dict[str, Any]:
+    """Return the standard fields of an entry with another ``kinesis`` object."""
+    return {"kinesis": dict(kinesis)} | {name: entry[name] for name in _ENVELOPE if name in entry}
+
+
+def data_of(record: Record) -> bytes | None:
+    """Return the record's data, or None if it is not valid base64."""
+    try:
+        return record.data
+    except BadRecord:
+        return None

@@ -1,0 +1,135 @@
+"""Bulk handlers: ``bulk_size=``."""
+
+import asyncio
+import random
+import sqlite3
+import threading
+from contextlib import closing
+
+import pytest
+from pydantic import BaseModel
+
+from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, SettingsError
+from tests.support.entries import Context, event_of, reported
+from tests.support.parking_function import Deployment, event_from
+
+
+class Table:
+    def __init__(self, bad=(), error=ValueError):
+        self.bad, self.error, self.calls, self.rows = set(bad), error, [], []
+
+    def insert(self, records):
+        rows = [record.json()["n"] for record in records]
+        self.calls.append(rows)
+        if self.bad.intersection(rows):
+            raise self.error("rejected")
+        self.rows += rows
+
+    async def insert_async(self, records):
+        await asyncio.sleep(0)
+        self.insert(records)
+
+
+def test_calls_are_full_and_in_stream_order():
+    table = Table()
+    assert reported(Deployment(bulk_size=3).function(table.insert)(event_of("aabacbb"))) is None
+    assert table.calls == [[0, 1, 2], [3, 4, 5], [6]]
+
+
+def test_executemany_is_split_until_the_bad_row_is_found():
+    app, sizes = Deployment(bulk_size=500), []
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("create table orders (n integer check (n != 137))")
+
+        def insert(records):
+            sizes.append(len(records))
+            with database:
+                database.executemany("insert into orders values (?)", [[r.json()] for r in records])
+
+        event = event_from([(f"k{n % 100}", n) for n in range(500)])
+        assert reported(app.function(insert)(event, Context())) is None
+        rows = [n for (n,) in database.execute("select n from orders")]
+    assert rows == [n for n in range(500) if n not in (137, 237, 337, 437)]
+    assert app.parked() == {"k37": 4}
+    assert len(sizes) <= 21  # two calls per halving, and the bad record's retries
+
+
+def test_an_outage_is_retried_but_not_split():
+    app, table = Deployment(bulk_size=4), Table(range(8), ConnectionError)
+    assert reported(app.function(table.insert)(event_of("abcdabcd"), Context())) == 0
+    assert (table.calls, app.parked()) == ([[0, 1, 2, 3]] * 3, {})
+
+
+def test_one_record_that_looks_like_an_outage_does_not_block_the_shard_forever():
+    app, table = Deployment(bulk_size=4), Table([2], TimeoutError)
+    function = app.function(table.insert)
+    assert reported(function(event_of("abcd"), Context())) == 0
+    app.clock.now_s += 15
+    assert reported(function(event_of("abcd"), Context())) is None
+    assert (table.rows, app.parked()) == ([0, 1, 3], {"c": 1})
+
+
+def test_a_call_that_hangs_is_repeated_one_record_at_a_time():
+    app = Deployment(bulk_size=4)
+
+    def insert(records):
+        if any(record.partition_key == "c" for record in records):
+            app.clock.now_s += 1
+            threading.Event().wait(30)
+
+    function = app.function(insert)
+    assert (reported(function(event_of("abcd"), Context(600))), app.parked()) == (0, {})
+    assert (reported(function(event_of("abcd"), Context(600))), app.parked()) == (3, {"c": 1})
+
+
+def test_stop_reports_the_bad_record_and_writes_nothing_after_it():
+    app, table = Deployment(policy=lambda lot: FailurePolicy.stop(), bulk_size=8), Table([5])
+    assert reported(app.function(table.insert)(event_of("abcdefgh"))) == 5
+    assert table.rows == [0, 1, 2, 3, 4]
+
+
+def test_drop_applies_only_to_the_record_that_causes_it():
+    app, table = Deployment(bulk_size=4), Table([1], Drop)
+    app.function(table.insert)(event_of("aaaa"))
+    assert (table.rows, app.processor.outcome.dropped) == ([0, 2, 3], 1)
+
+
+def test_models_results_and_the_context():
+    class Row(BaseModel):
+        n: int
+
+    def insert(records, lambda_context):
+        return [(record.value.n, lambda_context.function_name) for record in records]
+
+    app = Deployment(bulk_size=10, model=Row)
+    event = event_from([("a", {"n": 1}), ("b", {}), ("c", {"n": 3}), ("a", {"n": 4})])
+    results = app.processor(event["Records"], insert, Context()).process()
+    assert [got for status, got, _ in results if status == "success"] == [
+        (n, "orders") for n in (1, 3, 4)
+    ]
+    assert app.parked() == {"b": 1}
+
+
+@pytest.mark.parametrize("method", ["insert", "insert_async"])
+@pytest.mark.parametrize("workers", [1, 4])
+def test_every_record_is_written_once_and_in_key_order(workers, method):
+    for seed in range(40):
+        rng = random.Random(seed)
+        keys = "".join(rng.choices("abcdefgh"[: rng.randint(1, 8)], k=rng.randint(3, 70)))
+        size, table = rng.randint(1, 30), Table(rng.sample(range(len(keys)), 3))
+        app = Deployment(bulk_size=size, workers=workers)
+        function = app.function(getattr(table, method))
+        assert reported(function(event_of(keys), Context())) is None, seed
+        while table.bad:
+            assert app.parked().keys() == {keys[n] for n in table.bad}, seed
+            table.bad.pop()
+            app.redrive(function)
+        by_key = keys.__getitem__
+        assert sorted(table.rows, key=by_key) == sorted(range(len(keys)), key=by_key), seed
+        assert max(map(len, table.calls)) <= size
+
+
+@pytest.mark.parametrize("size", [0, 10_001, True, "5"])
+def test_an_invalid_size_is_rejected(size):
+    with pytest.raises(SettingsError, match="bulk_size must be an integer from 1 to 10,000, got"):
+        KeyedBatchProcessor(bulk_size=size)

@@ -1,0 +1,109 @@
+"""Order keys from the payload: ``key=``."""
+
+import threading
+
+import pytest
+from pydantic import BaseModel
+
+from shardlane import KeyedBatchProcessor, SettingsError
+from tests.support.entries import Context, reported
+from tests.support.parking_function import Deployment, event_from
+
+
+def row_id(record):
+    return record.json()["id"]
+
+
+def changes(*ids, start=0):
+    return event_from([("table", {"id": id_, "n": n}) for n, id_ in enumerate(ids, start)], start)
+
+
+class Replica:
+    def __init__(self, *bad):
+        self.bad, self.applied = set(bad), []
+
+    def __call__(self, record):
+        assert record.partition_key == "table"
+        if record.json()["n"] in self.bad:
+            raise ValueError("bad row")
+        self.applied.append(record.json()["n"])
+
+
+def test_a_bad_row_blocks_only_its_own_id():
+    app, replica = Deployment(key=row_id), Replica(1)
+    function = app.function(replica)
+    function(changes(7, 8, 9, 8), Context())
+    function(changes(8.0, 7, start=4), Context())
+    assert (replica.applied, app.parked()) == ([0, 2, 5], {"table#8": 3})
+    replica.bad.clear()
+    app.redrive(function)
+    assert (replica.applied, app.parked()) == ([0, 2, 5, 1, 3, 4], {})
+
+
+def test_ids_of_one_partition_key_run_concurrently():
+    app, barrier = Deployment(key=row_id, workers=3), threading.Barrier(3)
+    app.function(lambda record: barrier.wait(10))(changes(1, 2, 3), Context())
+    assert app.processor.outcome.handled == 3
+
+
+@pytest.mark.parametrize("payload", [{"n": 0}, {"n": 0, "id": None}, {"n": 0, "id": {}}])
+def test_a_record_without_a_key_is_parked_until_the_key_function_is_fixed(payload):
+    app, replica = Deployment(key=row_id), Replica()
+    function = app.function(replica)
+    function(event_from([("table", payload), ("table", {"id": 1, "n": 1})]), Context())
+    app.redrive(function)
+    assert (replica.applied, app.parked()) == ([1], {"table#?": 1})
+    fixed = Deployment(app.store, key=lambda r: r.json().get("id") or 0, clock=app.clock)
+    fixed.redrive(fixed.function(replica))
+    assert (replica.applied, app.parked()) == ([1, 0], {})
+
+
+def test_nothing_overtakes_a_record_whose_key_function_meets_an_outage():
+    def key(record):
+        if record.json()["n"] == 1:
+            raise ConnectionError("schema registry")
+        return row_id(record)
+
+    app, replica = Deployment(key=key), Replica()
+    assert reported(app.function(replica)(changes(1, 2, 2), Context())) == 1
+    assert (replica.applied, app.parked()) == ([0], {})
+
+
+def test_a_partition_key_parked_before_the_switch_is_not_overtaken():
+    before, replica = Deployment(), Replica(0)
+    before.function(replica)(changes(1, 2), Context())
+    after = Deployment(before.store, key=row_id)
+    function = after.function(replica)
+    function(changes(2, 3, start=2), Context())
+    assert (replica.applied, after.parked()) == ([], {"table": 4})
+    replica.bad = {4}
+    after.redrive(function)
+    function(changes(1, 2, start=4), Context())
+    assert (replica.applied, after.parked()) == ([0, 1, 2, 3, 5], {"table#1": 1})
+
+
+@pytest.mark.parametrize(
+    ("key", "parked"), [(row_id, {"table#1": 2}), (lambda r: r.value.id, {"table#?": 1})]
+)
+def test_the_key_of_a_record_that_fails_its_model(key, parked):
+    class Change(BaseModel):
+        id: int
+        n: int
+
+    app = Deployment(key=key, model=Change)
+    app.function(Replica())(event_from([("table", {"id": 1}), ("table", {"id": 1, "n": 1})]))
+    assert app.parked() == parked
+    assert "not a valid Change" in app.processor.outcome.first_failures[0].reason
+
+
+@pytest.mark.parametrize("value", ["x" * 500_000, "\ud800", ["eu", 7]], ids=range(3))
+def test_any_key_can_be_stored(value):
+    app = Deployment(key=row_id)
+    app.function(Replica(0))(changes(value, value, "other"))
+    ((key, count),) = app.parked().items()
+    assert (len(key.encode()) < 100, count) == (True, 2)
+
+
+def test_a_key_that_is_not_a_function_is_rejected():
+    with pytest.raises(SettingsError, match=r"key must be a synchronous function.*got 'id'"):
+        KeyedBatchProcessor(key="id")
