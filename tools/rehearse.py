@@ -1,143 +1,254 @@
-"""Deploys both stages with the real CDK command line, changes settings and destroys the stages:
-against an emulator of AWS on this machine, in some minutes. ``docs/lab/deploying.md`` says what
-only an account can show.
+"""Deploys, changes and destroys the CDK apps with the real CDK CLI against a local emulator.
 
-The emulator is ministack, which speaks CloudFormation; ``uv`` fetches it, ``npx`` the command line.
+``docs/lab/deploying.md`` lists what only an AWS account can show.
 """
 
 from __future__ import annotations
 
+import argparse
+import hashlib
 import json
 import os
-import socket
+import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+import boto3
+
+from shardlane.parking.redrive import redrive_event
+
 ROOT = Path(__file__).resolve().parent.parent
-EMULATOR = "ministack==1.5.33"
-CDK = ("npx", "--yes", "aws-cdk@2")
-EMULATE = "--emulate"
-START_S = 120
-CHANGES: tuple[tuple[str, dict[str, Any]], ...] = (
-    ("the policy", {"policy": "drop"}),
-    ("where the functions begin", {"standard": {"mapping": {"starting_position": "LATEST"}}}),
-    ("where given-up batches go", {"on_failure": "bucket"}),
-)
-"""Of ``prod``, one after the other. The last two could not be deployed if an export or a name were
-in the way."""
+sys.path.insert(0, str(ROOT))
+
+from tools.emulator import ACCOUNT, REGION, emulator  # noqa: E402
+
+DEPLOY = ("deploy", "--all", "--require-approval=never", "--progress=events")
+DESTROY = ("destroy", "--all", "--force")
+CHANGES = ("policy=drop", "standard.mapping.starting_position=LATEST", "on_failure=bucket")
+"""Applied one after another. The last two would fail if an export or a name were in the way."""
+FOUR_STACK_RELEASE = "1cff22f"
+FOUR_STACK_STAGE = {
+    "stream_name": "upgraded-orders",
+    "payload_bucket": True,
+    "standard": {"mapping": {"starting_position": "TRIM_HORIZON"}},
+    "worker": {"image": "public.ecr.aws/example/worker:1"},
+}
+LEASE = {"leaseKey": {"S": "shardId-000000000000"}, "checkpoint": {"S": "4959"}}
+KEY = "customer-1"
+TIMEOUT_S = 180
+
+client = cache(boto3.client)
+Outputs = dict[str, str]
+
+
+def stages(folder: Path) -> None:
+    """Deploys both stages side by side and changes the settings of one."""
+    write_app(folder, ROOT)
+    prod = ["-c", "stage=prod"]
+    cdk(folder, *DEPLOY)
+    cdk(folder, *DEPLOY, *prod)
+    for change in CHANGES:
+        prod += ["-c", change]
+        cdk(folder, *DEPLOY, *prod)
+    found = outputs("shardlane-prod")
+    policy = variables(found["StandardFunctionName"])["FAILURE_POLICY"]
+    check("-c overrides are deployed", (policy, "OnFailureBucketName" in found), ("drop", True))
+    cdk(folder, *DESTROY)
+    cdk(folder, *DESTROY, *prod)
+
+
+def example(folder: Path) -> None:
+    """Deploys a copy of the example and runs its function with only the deployed code."""
+    shutil.copytree(ROOT / "examples" / "existing_stream", folder, dirs_exist_ok=True)
+    client("kinesis").create_stream(StreamName="example-orders", ShardCount=1)
+    context = ("-c", f"stream_arn=arn:aws:kinesis:{REGION}:{ACCOUNT}:stream/example-orders")
+    cdk(folder, *DEPLOY, *context)
+    event = json.loads((folder / "events" / "orders.json").read_bytes())
+    check("the sample event is handled", invoke("billing", event), {"batchItemFailures": []})
+    put("example-orders", b"{}", b'{"id": 2}')
+    wait_until(lambda: len(parked("billing")) == 2)
+    check("a bad record is parked with its successor", len(parked("billing")), 2)
+    check("the successor is redriven", redrive_skipping_first("billing"), 1)
+    dashboards = [
+        each["DashboardName"] for each in client("cloudwatch").list_dashboards()["DashboardEntries"]
+    ]
+    check("the dashboard exists", f"billing-billing-{REGION}" in dashboards, True)
+    cdk(folder, *DESTROY, *context)
+
+
+def upgrade(folder: Path) -> None:
+    """Follows docs/migration/four-stack-app.md with data that the old release stored."""
+    write_app(folder, extract(FOUR_STACK_RELEASE, folder / "release"), FOUR_STACK_STAGE)
+    cdk(folder, *DEPLOY)
+    old = outputs("shardlane-old")
+    good = {"seq": 0, "sent_ms": 0, "scheduled_ms": 0}
+    large = good | {"fill": "x" * 400_000}  # That release stores this payload in S3.
+    put(old["StreamName"], b"bad", json.dumps(large).encode(), json.dumps(good).encode())
+    client("dynamodb").put_item(TableName=old["LeaseTableName"], Item=LEASE)
+    wait_until(lambda: len(parked(old["StandardFunctionName"])) == 3)
+    data = stored(old)
+    counts = {name: len(items) for name, items in data.items()}
+    check("the old release stored data", counts, {"stream": 3, "parked": 3, "s3": 1, "leases": 1})
+
+    write_app(folder, ROOT, FOUR_STACK_STAGE | {"layout": "four-stacks"})
+    cdk(folder, *DEPLOY)
+    updated = outputs("shardlane-old")
+    check("names and mapping IDs are unchanged", {name: updated.get(name) for name in old}, old)
+    check("the in-place upgrade keeps all data", stored(updated), data)
+
+    write_app(folder / "single", ROOT, single_stack_settings(old))
+    cdk(folder, *DESTROY)
+    cdk(folder / "single", *DEPLOY)
+    new = outputs("shardlane-old")
+    check("the single stack uses the same data", stored(new), data)
+    check("old records are redriven", redrive_skipping_first(new["StandardFunctionName"]), 2)
+    check("the lot and bucket are empty", stored(new), data | {"parked": [], "s3": []})
+    cdk(folder / "single", *DESTROY)
+
+
+def single_stack_settings(old: Outputs) -> dict[str, Any]:
+    mapping = {"starting_position": "AT_TIMESTAMP", "starting_timestamp_s": int(time.time())}
+    return {
+        "stream_arn": old["StreamArn"],
+        "parking_table": old["ParkingTableName"],
+        "payload_bucket": old["ParkingBucketName"],
+        "standard": {"parking_consumer": old["StandardParkingConsumer"], "mapping": mapping},
+        "efo": {"parking_consumer": old["EfoParkingConsumer"], "mapping": mapping},
+        "worker": {
+            "image": "public.ecr.aws/example/worker:1",
+            "name": "order-worker",
+            "lease_table": old["LeaseTableName"],
+            "parking_table": old["WorkerParkingTableName"],
+        },
+    }
+
+
+def write_app(folder: Path, source: Path, stage: dict[str, Any] | None = None) -> None:
+    context = json.loads((source / "cdk.json").read_bytes())["context"]
+    if stage is not None:
+        context |= {"stage": "old", "stages": {"old": stage}}
+    config = {"app": f'"{sys.executable}" "{source / "app.py"}"', "context": context}
+    folder.mkdir(exist_ok=True)
+    (folder / "cdk.json").write_text(json.dumps(config), encoding="utf-8")
+
+
+def extract(release: str, folder: Path) -> Path:
+    archive = subprocess.run(
+        ["git", "archive", release], cwd=ROOT, capture_output=True, check=False
+    )
+    if archive.returncode != 0:
+        sys.exit(f"error: release {release} is not in this clone: run `git fetch --unshallow`")
+    folder.mkdir()
+    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    return folder
+
+
+def cdk(folder: Path, *arguments: str) -> None:
+    print(f"$ cdk {shlex.join(arguments)}", flush=True)
+    subprocess.run(
+        ["npx", "--yes", "aws-cdk@2", "--no-notices", *arguments], cwd=folder, check=True
+    )
+
+
+def outputs(stack_prefix: str) -> Outputs:
+    return {
+        output["OutputKey"]: output["OutputValue"]
+        for stack in client("cloudformation").describe_stacks()["Stacks"]
+        if stack["StackName"].startswith(stack_prefix)
+        for output in stack.get("Outputs", ())
+    }
+
+
+def variables(function: str) -> Any:
+    config = client("lambda").get_function_configuration(FunctionName=function)
+    return config["Environment"]["Variables"]
+
+
+def put(stream: str, *payloads: bytes) -> None:
+    for payload in payloads:
+        client("kinesis").put_record(StreamName=stream, PartitionKey=KEY, Data=payload)
+
+
+def invoke(function: str, event: dict[str, Any]) -> Any:
+    response = client("lambda").invoke(FunctionName=function, Payload=json.dumps(event))
+    result = json.load(response["Payload"])
+    if "FunctionError" in response:
+        sys.exit(f"error: {function} failed: {result}")
+    return result
+
+
+def parked(function: str) -> list[str]:
+    """The sequence numbers parked under the table and consumer name that the function uses."""
+    settings = variables(function)
+    items = client("dynamodb").scan(TableName=settings["PARKING_TABLE"])["Items"]
+    prefix = f"lot#{settings['PARKING_CONSUMER']}#"
+    return sorted(
+        each["sequence_number"]["S"] for each in items if each["pk"]["S"].startswith(prefix)
+    )
+
+
+def redrive_skipping_first(function: str) -> Any:
+    """Returns the number of records handled."""
+    key_hash = hashlib.sha256(KEY.encode()).hexdigest()
+    response = invoke(function, redrive_event([key_hash], skip_first="rehearsal"))
+    return response["shardlane"]["redrive"]["keys"][key_hash]["handled"]
+
+
+def stored(stage: Outputs) -> dict[str, list[Any]]:
+    iterator = client("kinesis").get_shard_iterator(
+        StreamName=stage["StreamName"],
+        ShardId="shardId-000000000000",
+        ShardIteratorType="TRIM_HORIZON",
+    )
+    records = client("kinesis").get_records(ShardIterator=iterator["ShardIterator"])["Records"]
+    objects = client("s3").list_objects_v2(
+        Bucket=stage["ParkingBucketName"], Prefix=f"shardlane/{stage['StandardParkingConsumer']}/"
+    )
+    return {
+        "stream": [each["SequenceNumber"] for each in records],
+        "parked": parked(stage["StandardFunctionName"]),
+        "s3": [each["Key"] for each in objects.get("Contents", ())],
+        "leases": client("dynamodb").scan(TableName=stage["LeaseTableName"])["Items"],
+    }
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    """Returns at the timeout too, so that the following check reports what is missing."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.5)
+
+
+def check(claim: str, actual: object, expected: object) -> None:
+    if actual != expected:
+        sys.exit(f"failed: {claim}: expected {expected!r}, got {actual!r}")
+    print(f"passed: {claim}", flush=True)
 
 
 def main() -> None:
-    context = json.loads((ROOT / "cdk.json").read_text("utf-8"))["context"]
+    parts = {each.__name__: each for each in (example, upgrade, stages)}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", choices=parts, help="run one part of the rehearsal")
+    only = parser.parse_args().only
     with tempfile.TemporaryDirectory() as name, emulator(Path(name)) as environment:
-        folder = Path(name)
-
-        def cdk(*arguments: str, **settings: Any) -> None:
-            prod = context["stages"]["prod"] | settings
-            stages = context["stages"] | {"prod": prod}
-            _write_app(folder, context | {"stages": stages})
-            print(f"$ cdk {' '.join(arguments)}", flush=True)
-            subprocess.run([*CDK, *arguments], cwd=folder, env=environment, check=True)
-
-        account = f"aws://000000000000/{environment['AWS_REGION']}"
-        deploy = ("deploy", "--require-approval=never", "--progress=events")
-        cdk("bootstrap", account)
-        for stage in ("dev", "prod"):
-            cdk(*deploy, "-c", f"stage={stage}")
-        changed: dict[str, Any] = {}
-        for what, settings in CHANGES:
-            changed |= settings
-            print(f"--- another value for {what}", flush=True)
-            cdk(*deploy, "-c", "stage=prod", **changed)
-        for stage in ("dev", "prod"):
-            cdk("destroy", "--force", "-c", f"stage={stage}", **changed)
-        print("both stages were deployed, changed and destroyed")
-
-
-def _write_app(folder: Path, context: dict[str, Any]) -> None:
-    app = f'"{sys.executable}" "{ROOT / "app.py"}"'
-    settings = {"app": app, "output": str(folder / "cdk.out"), "context": context}
-    (folder / "cdk.json").write_text(json.dumps(settings), encoding="utf-8")
-
-
-@contextmanager
-def emulator(folder: Path) -> Iterator[dict[str, str]]:
-    """Runs it for this machine alone; yields the variables that lead there and nowhere else."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    endpoint = f"http://localhost:{port}"
-    environment = {name: each for name, each in os.environ.items() if not name.startswith("AWS_")}
-    environment |= {
-        "AWS_ENDPOINT_URL": endpoint,
-        "AWS_ACCESS_KEY_ID": "test",
-        "AWS_SECRET_ACCESS_KEY": "test",
-        "AWS_REGION": "eu-west-1",
-        "AWS_DEFAULT_REGION": "eu-west-1",
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "BIND_HOST": "127.0.0.1",
-        "GATEWAY_PORT": str(port),
-        "MINISTACK_REGION": "eu-west-1",
-        "S3_DATA_DIR": str(folder / "s3"),
-        "TMPDIR": str(folder),
-    }
-    uv = Path(sys.executable).with_name("uv")
-    with (folder / "emulator.log").open("wb") as log:
-        process = subprocess.Popen(
-            [str(uv), "run", "--no-project", "--with", EMULATOR, __file__, EMULATE],
-            env=environment,
-            stdout=log,
-            stderr=subprocess.STDOUT,
-        )
-        try:
-            _wait_for(endpoint, process)
-            yield environment
-        finally:
-            process.terminate()
-            process.wait()
-
-
-def _wait_for(endpoint: str, process: subprocess.Popen[bytes]) -> None:
-    until = time.monotonic() + START_S
-    while time.monotonic() < until and process.poll() is None:
-        try:
-            urllib.request.urlopen(f"{endpoint}/_ministack/health", timeout=2).close()
-        except OSError:
-            time.sleep(0.2)
-        else:
-            return
-    sys.exit(f"error: the emulator did not answer at {endpoint} within {START_S} s")
-
-
-def emulate() -> None:
-    """Runs the emulator, in an environment that has it, with the one resource type of ours that it
-    does not know: a fan-out consumer."""
-    from ministack.app import main  # type: ignore[import-not-found]
-    from ministack.services import kinesis  # type: ignore[import-not-found]
-    from ministack.services.cloudformation import provisioners  # type: ignore[import-not-found]
-
-    def create(_logical_id: str, properties: Any, _stack: str) -> tuple[str, dict[str, Any]]:
-        status, _, body = kinesis._register_consumer(properties)
-        answer = json.loads(body)
-        if status != 200:
-            raise ValueError(str(answer))
-        return answer["Consumer"]["ConsumerARN"], answer["Consumer"]
-
-    def delete(arn: str, _properties: Any) -> None:
-        kinesis._deregister_consumer({"ConsumerARN": arn})
-
-    handlers = {"create": create, "delete": delete}
-    provisioners._RESOURCE_HANDLERS["AWS::Kinesis::StreamConsumer"] = handlers
-    sys.argv = sys.argv[:1]
-    main()
+        os.environ.clear()
+        os.environ.update(environment)
+        # The example's cdk.json runs python3, as in an activated environment.
+        os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+        cdk(Path(name), "bootstrap", f"aws://{ACCOUNT}/{REGION}")
+        for part in [only] if only else parts:
+            folder = Path(name) / part
+            folder.mkdir()
+            parts[part](folder)
+    print("The rehearsal passed.")
 
 
 if __name__ == "__main__":
-    emulate() if EMULATE in sys.argv else main()
+    main()

@@ -1,20 +1,30 @@
-# What shardlane_cdk's KeyedConsumer makes, for a function and a stream that are there.
-# Made by a test from the construct itself; see docs/guides/cdk.md.
+# The resources of KeyedConsumer, for an existing function and stream.
+# Generated from the construct by tests/stacks/snippet.py. See docs/guides/cdk.md.
 AWSTemplateFormatVersion: '2010-09-09'
 Description: A Kinesis event source mapping for a function that uses KeyedBatchProcessor
 Parameters:
   FunctionName:
     Type: String
-    Description: Its variables FAILURE_POLICY, PARKING_TABLE and PARKING_CONSUMER are park and this
-      stack's outputs
+    Description: Set FAILURE_POLICY=park on this function, and set PARKING_TABLE and PARKING_CONSUMER
+      to this stack's outputs
   FunctionRoleName:
     Type: String
   StreamArn:
     Type: String
+  StreamKeyArn:
+    Type: String
+    Default: ''
+    Description: The ARN of the stream's customer managed KMS key, if it has one
   Consumer:
     Type: String
     AllowedPattern: '[A-Za-z0-9._-]{1,100}'
     Description: The name of this mapping in the parking lot
+Conditions:
+  HasStreamKey:
+    Fn::Not:
+    - Fn::Equals:
+      - Ref: StreamKeyArn
+      - ''
 Resources:
   Grants:
     Type: AWS::IAM::Policy
@@ -49,8 +59,16 @@ Resources:
             Fn::GetAtt:
             - LotTable
             - Arn
+        - Fn::If:
+          - HasStreamKey
+          - Action: kms:Decrypt
+            Effect: Allow
+            Resource:
+              Ref: StreamKeyArn
+          - Ref: AWS::NoValue
         Version: '2012-10-17'
-      PolicyName: Grants
+      PolicyName:
+        Fn::Sub: ${AWS::StackName}-${AWS::Region}
       Roles:
       - Ref: FunctionRoleName
   RedriveOnce:

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardlane_lab.aws.template import Resolver, read_stacks
+from shardlane_lab.aws.assembly import read_stacks
+from shardlane_lab.aws.intrinsics import Resolver
 from shardlane_lab.dashboard import Recorded
 from shardlane_lab.metric import Datum, per_minute
 from stacks.synth import synthesize
@@ -86,6 +87,18 @@ class CloudAssembly:
             for template in self.templates.values()
             for name, output in template.get("Outputs", {}).items()
         }
+
+    @property
+    def annotations(self) -> str:
+        """The text of the files that contain the synthesis warnings."""
+        paths = [self.folder / "manifest.json", *self.folder.glob("*.metadata.json")]
+        return "".join(path.read_text("utf-8") for path in paths)
+
+    def stack(self, name: str) -> CloudAssembly:
+        """One stack of the assembly. Logical IDs are unique only within a stack."""
+        part = CloudAssembly(self.folder)
+        part.__dict__["templates"] = {name: self.templates[name]}
+        return part
 
     def of_type(self, resource_type: str) -> list[Resource]:
         return [resource for resource in self.resources if resource.type == resource_type]

@@ -28,9 +28,13 @@ UNIQUE = {
 
 def lost(before: CloudAssembly, after: CloudAssembly) -> list[str]:
     """Types of the resources that are deleted or replaced, of those that are to be kept."""
+    return sorted(each.type for each in replaced(before, after) if each.type in KEPT)
+
+
+def replaced(before: CloudAssembly, after: CloudAssembly) -> list[Resource]:
+    """All resources that are deleted or replaced."""
     gone = _gone(before, after)
-    types = [each.type for each in before.resources if each.logical_id in gone]
-    return sorted(each for each in types if each in KEPT)
+    return [each for each in before.resources if each.logical_id in gone]
 
 
 def conflicts(before: CloudAssembly, after: CloudAssembly) -> list[str]:

@@ -13,18 +13,25 @@ HEAD: dict[str, Any] = {
     "Parameters": {
         "FunctionName": {
             "Type": "String",
-            "Description": "Its variables FAILURE_POLICY, PARKING_TABLE and PARKING_CONSUMER are "
-            "park and this stack's outputs",
+            "Description": "Set FAILURE_POLICY=park on this function, and set PARKING_TABLE and "
+            "PARKING_CONSUMER to this stack's outputs",
         },
         "FunctionRoleName": {"Type": "String"},
         "StreamArn": {"Type": "String"},
+        "StreamKeyArn": {
+            "Type": "String",
+            "Default": "",
+            "Description": "The ARN of the stream's customer managed KMS key, if it has one",
+        },
         "Consumer": {
             "Type": "String",
             "AllowedPattern": "[A-Za-z0-9._-]{1,100}",
             "Description": "The name of this mapping in the parking lot",
         },
     },
+    "Conditions": {"HasStreamKey": {"Fn::Not": [{"Fn::Equals": [{"Ref": "StreamKeyArn"}, ""]}]}},
 }
+DECRYPT = {"Action": "kms:Decrypt", "Effect": "Allow", "Resource": {"Ref": "StreamKeyArn"}}
 STACK = "plain"
 """What the made stack is called."""
 LEFT_OUT = ("AWS::Lambda::Function", "AWS::IAM::Role", "AWS::CDK::Metadata")
@@ -50,6 +57,12 @@ def plain(template: dict[str, Any], *, consumer: str, stream_arn: str) -> dict[s
         for each, body in resources.items()
         if each in names
     }
+    grants = kept["Grants"]["Properties"]
+    # Roles are global, and two stacks cannot manage inline policies of the same name on one role.
+    grants["PolicyName"] = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
+    grants["PolicyDocument"]["Statement"].append(
+        {"Fn::If": ["HasStreamKey", DECRYPT, {"Ref": "AWS::NoValue"}]}
+    )
     return HEAD | {
         "Resources": kept,
         "Outputs": {
@@ -116,9 +129,6 @@ def _text(value: str, names: dict[str, str], consumer: str) -> Any:
         }
     if re.search(rf"\b{consumer}\b", value):
         return {"Fn::Sub": re.sub(rf"\b{consumer}\b", "${Consumer}", value)}
-    # The CDK's name of a policy is made of its logical id.
-    if value.endswith("DefaultPolicy" + value[-8:]) and re.fullmatch(r"[0-9A-F]{8}", value[-8:]):
-        return {"Fn::Sub": "${Consumer}-reads-and-parks"}
     return value
 
 
@@ -126,7 +136,7 @@ def text(template: dict[str, Any]) -> str:
     import yaml
 
     head = (
-        "# What shardlane_cdk's KeyedConsumer makes, for a function and a stream that are there.\n"
-        "# Made by a test from the construct itself; see docs/guides/cdk.md.\n"
+        "# The resources of KeyedConsumer, for an existing function and stream.\n"
+        "# Generated from the construct by tests/stacks/snippet.py. See docs/guides/cdk.md.\n"
     )
     return head + str(yaml.safe_dump(json.loads(json.dumps(template)), sort_keys=False, width=96))

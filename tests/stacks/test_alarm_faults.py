@@ -344,7 +344,18 @@ def test_a_key_that_is_parked_and_stays(fault: Faults, kind: Kind) -> None:
     assert f"lambda-{kind}-failed" in parked.silent()
 
 
-def test_a_key_that_failed_for_a_day_waits_for_a_person(
+def test_many_parked_keys_raise_an_alarm_without_blocking_the_shard(fault):
+    parked = fault("standard", redrives=True)
+    parked.minutes(1, "good", *["poison"] * 99)
+    parked.minutes(2)
+    assert "lambda-standard-parked" in parked.silent()
+    parked.minutes(1, "good", *["more poison"] * 20)
+    parked.minutes(3)
+    assert parked.goes_off("parked") in (4, 5)
+    assert "lambda-standard-failed" in parked.silent()
+
+
+def test_a_key_that_failed_for_a_day_raises_an_alarm(
     fault: Faults, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Told by the redrives alone: the mapping stands still meanwhile."""

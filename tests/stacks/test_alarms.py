@@ -52,9 +52,10 @@ EVERY_CONSUMER = {
     "losing",
     "throttled",
     "resting",
+    "parked",
     "parked-age",
 }
-WORKER_ALARMS = {"silent", "late", "losing", "gaps", "checkpoint-age", "held-up"}
+WORKER_ALARMS = {"silent", "late", "losing", "gaps", "checkpoint-age", "held-up", "stalled"}
 ALARMS = {
     *(f"lambda-{kind}-{what}" for kind in ("standard", "efo") for what in EVERY_CONSUMER),
     *("lambda-efo-behind", "lambda-efo-subscribe"),
@@ -144,7 +145,7 @@ def test_every_alarm_says_whose_it_is_and_what_it_means(distinct: CloudAssembly)
         whose, _, reason = alarm.properties["AlarmDescription"].partition(": ")
         assert whose in ("lambda-standard", "lambda-efo", "stream")
         assert alarm.properties["AlarmName"].startswith(f"shardlane-test-{whose}-")
-        assert reason.split()[0] in ("records", "reads", "writes")
+        assert reason[0].isupper()
         assert reason.endswith(".")
 
 
@@ -157,7 +158,7 @@ def test_every_alarm_has_a_section_of_the_runbook() -> None:
     expected |= WORKER_ALARMS
     assert set(sections) == expected
     for name, text in sections.items():
-        for part in ("**It means**", "**Look at**", "**Do**"):
+        for part in ("**Meaning.**", "**Diagnosis.**", "**Resolution.**"):
             assert part in text, f"{name} has no {part}"
 
 
@@ -170,25 +171,25 @@ def test_every_line_of_the_dashboard_has_the_dimensions_it_is_published_under(
         assert set(dimensions) == PUBLISHED[metric], metric
     assert {metric for _, metric, _, _ in lines} == set(PUBLISHED)
     for widget in widgets:
-        assert widget["type"] == "text" or widget["properties"]["region"] == "here"
+        assert widget["type"] != "metric" or widget["properties"]["region"] == "here"
 
 
-def test_the_dashboard_asks_its_questions_from_top_to_bottom(distinct: CloudAssembly) -> None:
+def test_the_dashboard_sections_start_with_latency(distinct: CloudAssembly) -> None:
     widgets = _widgets(distinct)
-    questions = [
+    headings = [
         (each["y"], each["properties"]["markdown"]) for each in widgets if each["type"] == "text"
     ]
-    assert [text for _, text in sorted(questions)] == [
-        "## Is data flowing?",
-        "## How late is it?",
-        "## Who is throttled?",
-        "## What went wrong?",
-        "## What waits?",
-        "## What does it cost?",
+    assert [text for _, text in sorted(headings)] == [
+        "## Latency",
+        "## Throughput",
+        "## Throttles",
+        "## Failures",
+        "## Parking lot",
+        "## Cost",
     ]
 
 
-def test_no_question_is_without_a_graph(otherwise: CloudAssembly) -> None:
+def test_no_section_is_without_a_graph(otherwise: CloudAssembly) -> None:
     widgets = sorted(_widgets(otherwise), key=lambda each: (each["y"], each["x"]))
     kinds = [each["type"] for each in widgets]
     assert ("text", "text") not in pairwise(kinds)

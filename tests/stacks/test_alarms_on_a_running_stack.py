@@ -296,7 +296,7 @@ def test_cloudwatch_has_the_metric_of_every_widget(
 def test_cloudwatch_has_the_metric_of_every_alarm(
     alarms: dict[str, Alarm], evidence: Evidence
 ) -> None:
-    assert len(alarms) == 2 + 2 * 10 + 2  # of the stream, of both consumers, of fan-out
+    assert len(alarms) == 2 + 2 * 11 + 2  # of the stream, of both consumers, of fan-out
     assert {_id(each.metric) for each in alarms.values()} - evidence.listed == set()
 
 

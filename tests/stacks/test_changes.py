@@ -32,6 +32,7 @@ FUNCTION, STREAM = "AWS::Lambda::Function", "AWS::Kinesis::Stream"
 READERS = [CONSUMER, CONSUMER, MAPPING, MAPPING]
 OF_A_FUNCTION: dict[str, tuple[Any, list[str]]] = {
     "function_name": ("charge", [FUNCTION]),
+    "parking_consumer": ("renamed", []),
     "memory_mb": (512, []),
     "timeout_s": (60, []),
     "workers": (16, []),
@@ -79,6 +80,16 @@ CHANGES: dict[str, tuple[Any, list[str]]] = {
     "worker.cpu_units": (512, []),
     "worker.memory_mb": (2_048, []),
     "worker.stop_timeout_s": (90, []),
+    "worker.name": ("renamed-worker", []),
+    "worker.lease_table": ("old-leases", ["AWS::DynamoDB::Table"]),
+    "worker.parking_table": ("old-worker-lot", []),
+    "worker.payload_bucket": ("old-worker-payloads", []),
+    "parking_table": ("old-lot", ["AWS::DynamoDB::Table"]),
+    "payload_bucket": (True, []),
+    "redrive_every_min": (5, []),
+    "dashboard_name": ("orders", []),
+    "alarm_name_prefix": ("orders-", []),
+    "parked_keys_threshold": (1, []),
     "load": (True, []),
     "tags": ({"team": "orders"}, []),
     **{f"standard.{key}": each for key, each in OF_A_FUNCTION.items()},
@@ -114,7 +125,6 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "functions/order_latency",
         "functions/load",
         "layers/dependencies",
-        "layers/shardlane",
     ):
         (folder / name).mkdir(parents=True)
         (folder / name / "handler.py").write_text("")
@@ -141,8 +151,8 @@ def _paths(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
 
 
 def test_no_setting_is_forgotten() -> None:
-    """Both functions have the same ones."""
-    paths = set(_paths(StageSettings))
+    """Both functions have the same ones. ``test_upgrades`` covers the layout."""
+    paths = set(_paths(StageSettings)) - {"layout"}
     assert set(CHANGES) <= paths
     assert {each for each in paths if not each.startswith("efo.")} <= set(CHANGES)
 
@@ -186,9 +196,9 @@ def test_the_docs_say_of_each_setting_what_changing_it_does() -> None:
     rows = dict(re.findall(r"^\| `([a-z0-9_.]+)` \|.*\| ([^|]+) \|$", page, re.MULTILINE))
     expected = {path.removeprefix("standard."): each for path, each in CHANGES.items()}
     expected = {path: each for path, each in expected.items() if not path.startswith("efo.")}
-    assert set(rows) == set(expected)
+    assert set(rows) == {*expected, "layout"}
     for name, (_, types) in expected.items():
-        assert rows[name].startswith("in place") is not types, name
+        assert rows[name].startswith("In place") is (not types), name
 
 
 def test_other_code_replaces_nothing(

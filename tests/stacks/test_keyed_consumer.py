@@ -106,15 +106,7 @@ def stacks(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], CloudAss
     app = App(outdir=str(folder), analytics_reporting=False)
     _build(app)
     app.synth()
-    whole = CloudAssembly(folder)
-
-    def of(name: str) -> CloudAssembly:
-        """One stack alone: logical ids are unique only there."""
-        part = CloudAssembly(folder)
-        part.__dict__["templates"] = {name: whole.templates[name]}
-        return part
-
-    return of
+    return CloudAssembly(folder).stack
 
 
 def _mapping(assembly: CloudAssembly) -> Resource:
@@ -270,10 +262,9 @@ def test_replaced_instead_of_adopted_it_would_fail(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("case", "refusal"),
     [
-        ("another source", r"adopts reads from another source than source"),
-        ("another position", r"'TRIM_HORIZON', and the adopted mapping has 'LATEST'"),
-        ("a window", r"adopts has a tumbling window"),
-        ("one sandbox", r"reserved_concurrent_executions is 1; allowed: 2 or more"),
+        ("another source", r"adopts and source must refer to the same stream"),
+        ("another position", r"the adopted mapping's 'LATEST', got 'TRIM_HORIZON'"),
+        ("a window", r"adopts must not have a tumbling_window"),
     ],
 )
 def test_what_cannot_go_on_is_refused(tmp_path: Path, case: str, refusal: str) -> None:
@@ -283,8 +274,6 @@ def test_what_cannot_go_on_is_refused(tmp_path: Path, case: str, refusal: str) -
 
         from stacks.constructs import KeyedConsumer, MappingProps
 
-        if case == "one sandbox":
-            function.node.default_child.reserved_concurrent_executions = 1
         window = {"tumbling_window": Duration.seconds(30)} if case == "a window" else {}
         old = kinesis.Stream(stack, "Old") if case == "another source" else stream
         KeyedConsumer(
@@ -321,17 +310,17 @@ def test_the_snippet_is_what_the_construct_makes(stacks: Callable[[str], CloudAs
 @pytest.mark.parametrize(
     ("props", "refusal"),
     [
-        ({"batch_size": 0}, r"batch_size\n.*greater than or equal to 1 .*input_value=0"),
-        ({"parallelization_factor": 11}, r"parallelization_factor\n.*less than or equal to 10"),
-        ({"batching_window_s": True}, r"batching_window_s\n.*valid integer .*input_value=True"),
-        ({"starting_position": "NOW"}, r"starting_position\n.*'LATEST', 'TRIM_HORIZON' or 'AT_TIM"),
-        ({"starting_position": "AT_TIMESTAMP"}, r"starting_timestamp_s is None .* a time with"),
-        ({"starting_timestamp_s": 1}, r"starting_timestamp_s is 1 .* only there"),
+        ({"batch_size": 0}, r"batch_size\n.*must be an integer from 1 to 10000, got 0"),
+        ({"parallelization_factor": 11}, r"parallelization_factor\n.*from 1 to 10, got 11"),
+        ({"batching_window_s": True}, r"batching_window_s\n.*from 0 to 300, got True"),
+        ({"starting_position": "NOW"}, r"one of LATEST, TRIM_HORIZON, AT_TIMESTAMP, got 'NOW'"),
+        ({"starting_position": "AT_TIMESTAMP"}, r"requires starting_timestamp_s"),
+        ({"starting_timestamp_s": 1}, r"starting_position must be AT_TIMESTAMP when"),
         ({"tumbling_window_s": 30}, r"tumbling_window_s\n.*not permitted"),
-        ({"max_record_age_s": 3_600}, r"max_record_age_s is 3600 with policy park; allowed: -1"),
-        ({"retry_attempts": 99}, r"retry_attempts is 99 with policy park; .* from 250 to"),
-        ({"policy": "stop", "retry_attempts": -1}, r"retry_attempts\n.*greater than or equal to 0"),
-        ({"policy": "drop", "max_record_age_s": -1}, r"max_record_age_s is -1 .* from 60 to"),
+        ({"max_record_age_s": 3_600}, r"max_record_age_s must be -1 .* park, got 3600"),
+        ({"retry_attempts": 99}, r"retry_attempts must be .* from 100 to .* park, got 99"),
+        ({"policy": "stop", "retry_attempts": -1}, r"retry_attempts\n.*from 0 to 10000, got -1"),
+        ({"policy": "drop", "max_record_age_s": -1}, r"max_record_age_s .* from 60 to .* got -1"),
     ],
 )
 def test_a_mapping_that_cannot_keep_the_contract_is_refused(
@@ -347,5 +336,120 @@ def test_a_mapping_that_cannot_keep_the_contract_is_refused(
 def test_a_consumers_name_is_one_that_the_lot_takes() -> None:
     from stacks.constructs import LotPart
 
-    with pytest.raises(ValueError, match=r"consumer is 'b#c'; allowed: 1 to 100 of"):
+    with pytest.raises(ValueError, match=r"consumer must be 1 to 100 letters.* got 'b#c'"):
         LotPart(None, "b#c")  # type: ignore[arg-type]
+
+
+def _billing(stack, function, source, **arguments):
+    from stacks.constructs import KeyedConsumer
+
+    return KeyedConsumer(
+        stack, "Billing", function=function, source=source, consumer="billing", **arguments
+    )
+
+
+@pytest.mark.parametrize("kind", ["alias", "version"])
+def test_alarms_of_a_qualified_function_use_its_plain_name(tmp_path, kind):
+    def connect(stack, function, stream):
+        target = function.add_alias("live") if kind == "alias" else function.current_version
+        for name, value in _billing(stack, target, stream).environment.items():
+            function.add_environment(name, value)
+
+    app = _connected(tmp_path, connect)
+    values = [
+        each["Value"]
+        for alarm in app.of_type("AWS::CloudWatch::Alarm")
+        for each in alarm.properties["Dimensions"]
+        if each["Name"] in ("FunctionName", "function")
+    ]
+    assert values == [{"Ref": app.one("AWS::Lambda::Function").logical_id}] * 7
+    assert app.one("AWS::Lambda::EventInvokeConfig").properties["Qualifier"] != "$LATEST"
+
+
+@pytest.mark.parametrize(
+    ("account", "count", "conditional"),
+    [("111122223333", 3, False), ("444455556666", 0, False), (None, 3, True)],
+)
+def test_fan_out_alarms_exist_only_in_the_streams_account(tmp_path, account, count, conditional):
+    from aws_cdk import App, Environment, Stack, aws_kinesis
+
+    from stacks.constructs import ConsumerDashboard
+
+    app = App(outdir=str(tmp_path))
+    stack = Stack(app, "orders", env=Environment(account=account, region="eu-west-1"))
+    source = aws_kinesis.StreamConsumer.from_stream_consumer_arn(stack, "Efo", CONSUMER_ARN)
+    ConsumerDashboard(stack, "Dashboard", consumer=_billing(stack, _function(stack), source))
+    app.synth()
+    made = CloudAssembly(tmp_path)
+    alarms = made.of_type("AWS::CloudWatch::Alarm")
+    of_stream = [each for each in alarms if each.properties["Namespace"] == "AWS/Kinesis"]
+    assert ["Condition" in each.body for each in of_stream] == [conditional] * count
+    conditions = list(made.templates["orders"].get("Conditions", {}).values())
+    same_account = {"Fn::Equals": [{"Ref": "AWS::AccountId"}, "111122223333"]}
+    assert (same_account in conditions) is conditional
+    dashboard = made.one("AWS::CloudWatch::Dashboard", DashboardName="orders-billing-eu-west-1")
+    for alarm in alarms:
+        assert (alarm.logical_id in str(dashboard.body)) is ("Condition" not in alarm.body)
+
+
+def test_the_app_can_configure_async_invocation_afterwards(tmp_path):
+    def connect(stack, function, stream):
+        _billing(stack, function, stream, alarms=None)
+        function.configure_async_invoke(retry_attempts=2)
+
+    config = _connected(tmp_path, connect).one("AWS::Lambda::EventInvokeConfig")
+    assert config.properties["MaximumRetryAttempts"] == 2
+
+
+def test_risky_limits_are_deployed_with_a_warning(tmp_path):
+    from stacks.constructs import MappingProps
+
+    def connect(stack, function, stream):
+        function.node.default_child.reserved_concurrent_executions = 1
+        _billing(stack, function, stream, mapping=MappingProps(retry_attempts=100), alarms=None)
+        stack.node.root.synth()  # Template tests often synthesize an app twice.
+
+    app = _connected(tmp_path, connect)
+    assert _mapping(app).properties["MaximumRetryAttempts"] == 100
+    assert "retry_attempts is 100" in app.annotations
+    assert "reserved_concurrent_executions is 1" in app.annotations
+
+
+def test_alarms_can_be_created_separately_with_a_prefix_and_without_parking(tmp_path):
+    from dataclasses import replace
+
+    from stacks.constructs import AlarmProps, ConsumerAlarms
+
+    def connect(stack, function, stream):
+        consumer = _billing(stack, function, stream, alarms=None)
+        assert (consumer.alarms, consumer.source.arn) == (None, stream.stream_arn)
+        watched = replace(consumer.watched, parks=False)
+        ConsumerAlarms(stack, "Alarms", watched, AlarmProps(name_prefix=""))
+
+    app = _connected(tmp_path, connect)
+    names = {each.properties["AlarmName"] for each in app.of_type("AWS::CloudWatch::Alarm")}
+    assert "billing-failed" in names
+    assert not names & {"billing-parked", "billing-parked-age", "billing-resting"}
+
+
+def test_wrong_arguments_are_named():
+    from aws_cdk import Stack
+
+    from stacks.constructs import ConsumerDashboard
+
+    stack = Stack()
+    with pytest.raises(ValueError, match=r"redrive_every_min must be .* 1 to 1440, got 0"):
+        _billing(stack, None, None, redrive_every_min=0)
+    with pytest.raises(TypeError, match=r"source must be a Kinesis stream .* got 'arn:"):
+        _billing(stack, None, STREAM_ARN)
+    with pytest.raises(TypeError, match="consumer must be a KeyedConsumer, got 'billing'"):
+        ConsumerDashboard(stack, "Dashboard", consumer="billing")
+
+
+def test_the_snippet_names_its_policy_after_the_stack_and_can_decrypt_the_stream():
+    import yaml
+
+    grants = yaml.safe_load(SNIPPET.read_text("utf-8"))["Resources"]["Grants"]["Properties"]
+    assert "${AWS::StackName}" in grants["PolicyName"]["Fn::Sub"]
+    _, decrypt, _ = grants["PolicyDocument"]["Statement"][-1]["Fn::If"]
+    assert (decrypt["Action"], decrypt["Resource"]) == ("kms:Decrypt", {"Ref": "StreamKeyArn"})

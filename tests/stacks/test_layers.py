@@ -11,10 +11,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib.metadata import distribution, version
+from importlib.util import spec_from_file_location
 from pathlib import Path
 
 import pytest
 
+import shardlane
 from stacks.constructs import pip_install
 from stacks.constructs.pip_install import BundleError, clean, compiled_files
 from stacks.synth import ROOT
@@ -155,9 +157,7 @@ def test_a_layer_that_was_filled_holds_no_compiled_file() -> None:
 def test_a_compiled_file_is_refused_by_name(tmp_path: Path, name: str) -> None:
     (tmp_path / "package").mkdir()
     (tmp_path / "package" / name).touch()
-    with pytest.raises(
-        BundleError, match=rf"compiled files in the layer: package/{re.escape(name)}"
-    ):
+    with pytest.raises(BundleError, match=rf"got compiled files: package/{re.escape(name)}"):
         clean(tmp_path)
 
 
@@ -190,7 +190,7 @@ def test_a_python_without_pip_is_told_how_to_get_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "pip", None)
-    with pytest.raises(BundleError, match=r"pip, which .* does not have: run `.* -m ensurepip`"):
+    with pytest.raises(BundleError, match=r"pip, which is not installed: run `.* -m ensurepip`"):
         pip_install.install(REQUIREMENTS, tmp_path / "python")
 
 
@@ -211,12 +211,14 @@ LEFTOVERS = [
 
 
 @pytest.fixture
-def sources(tmp_path: Path) -> Path:
+def sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A copy, since other tests import the originals while this one litters them."""
     for folder in ("functions", "layers"):
         shutil.copytree(
             ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("__pycache__")
         )
+    installed = spec_from_file_location("shardlane", tmp_path / PACKAGE / "__init__.py")
+    monkeypatch.setattr(shardlane, "__spec__", installed)
     return tmp_path
 
 

@@ -42,10 +42,11 @@ def test_the_stages_of_cdk_json_are_valid(stage: str) -> None:
 @pytest.mark.parametrize(
     ("stage", "stages", "refusal"),
     [
-        ("qa", {"prod": {}, "dev": {}}, "stage is 'qa'; allowed: dev, prod"),
-        ("My Stage", {"My Stage": {}}, "stage is 'My Stage'; allowed: 1 to 16 lower-case"),
-        ("dev", None, 'context "stages" is None; allowed: an object'),
-        ("dev", ["dev"], "context \"stages\" is ['dev']; allowed: an object"),
+        ("qa", {"prod": {}, "dev": {}}, "stage must be one of dev, prod, got 'qa'"),
+        ("My Stage", {"My Stage": {}}, "stage must be 1 to 16 lowercase"),
+        ("dev", None, "stages must be a JSON object with one entry per stage, got None"),
+        ("dev", ["dev"], "stages must be a JSON object with one entry per stage, got ['dev']"),
+        ("dev", {"dev": 5}, "stages.dev must be an object, got 5"),
     ],
 )
 def test_a_stage_is_one_that_there_is(stage: str, stages: object, refusal: str) -> None:
@@ -78,9 +79,8 @@ def _nested(path: str, value: object) -> dict[str, Any]:
 def test_the_services_ranges(path: str, low: int, high: int) -> None:
     for inside in (low, high):
         _dev(_nested(path, inside))
-    least, most = f"greater than or equal to {low}", f"less than or equal to {high}"
-    for outside, allowed in ((low - 1, least), (high + 1, most)):
-        expected = f"stages.dev.{path} is {outside}: Input should be {allowed}"
+    for outside in (low - 1, high + 1):
+        expected = f"stages.dev.{path} must be an integer from {low} to {high}, got {outside}"
         assert _refusal(_nested(path, outside)) == expected
 
 
@@ -96,53 +96,55 @@ def test_lambdas_newest_limits_are_allowed() -> None:
 @pytest.mark.parametrize(
     ("path", "value", "allowed"),
     [
-        ("shard_count", True, "valid integer"),
-        ("shard_count", 1.0, "valid integer"),
-        ("shard_count", "2", "valid integer"),
-        ("removal", "keep", "'destroy' or 'retain'"),
-        ("policy", "retry", "'park', 'stop' or 'drop'"),
-        ("stream_name", "order events", "match pattern"),
-        ("stream_name", "x" * 129, "match pattern"),
+        ("shard_count", True, "an integer"),
+        ("shard_count", 1.0, "an integer"),
+        ("shard_count", "2", "an integer"),
+        ("removal", "keep", "destroy, retain"),
+        ("policy", "retry", "park, stop, drop"),
+        ("stream_name", "order events", "1 to 128 letters"),
+        ("stream_name", "x" * 129, "1 to 128 letters"),
         ("stream_arn", "old-orders", "arn:aws"),
         ("stream_arn", f"{EXISTING}/consumer/c:1", "arn:aws"),
         ("log_retention_days", 8, "1, 3, 5, 7, 14"),
         ("key_arn", "alias/orders", "arn:aws"),
-        ("alarm_email", "orders", "match pattern"),
-        ("metrics_namespace", "AWS/Lambda", "(?!AWS/)"),
-        ("efo.log_keys", 0, "valid boolean"),
-        ("efo.reserved_concurrency", 1, "greater than or equal to 2"),
-        ("tags.cost", 42, "valid string"),
-        ("efo", 5, "valid dictionary"),
+        ("alarm_email", "orders", "an email address"),
+        ("metrics_namespace", "AWS/Lambda", "not start with AWS/"),
+        ("efo.log_keys", 0, "true or false"),
+        ("efo.reserved_concurrency", 0, "at least 1"),
+        ("tags", {"cost": 42}, "of strings"),
+        ("efo", 5, "an object"),
     ],
 )
 def test_a_value_that_is_not_allowed_is_named_with_what_is(
     path: str, value: Any, allowed: str
 ) -> None:
     refusal = _refusal(_nested(path, value))
-    assert refusal.startswith(f"stages.dev.{path} is {value!r}: ")
+    assert refusal.startswith(f"stages.dev.{path} must be ")
+    assert refusal.endswith(f", got {value!r}")
     assert allowed in refusal
 
 
-@pytest.mark.parametrize("path", ["efo.mapping.batchsize", "stage", "redrive_every_min"])
+@pytest.mark.parametrize("path", ["efo.mapping.batchsize", "stage"])
 def test_a_key_that_is_no_setting_is_named(path: str) -> None:
-    assert _refusal(_nested(path, 5)).startswith(f"stages.dev.{path} is no setting; ")
+    assert _refusal(_nested(path, 5)).startswith(f"stages.dev.{path} is not a setting; ")
 
 
 def test_a_tag_of_aws_is_refused() -> None:
-    assert "(?!aws:)" in _refusal({"tags": {"aws:cloudformation": "x"}})
+    assert "not start with aws:" in _refusal({"tags": {"aws:cloudformation": "x"}})
 
 
 @pytest.mark.parametrize(
     ("values", "refusal"),
     [
-        ({"stream_arn": EXISTING, "stream_name": "orders"}, "stream_name is 'orders', but stream_"),
-        ({"stream_arn": EXISTING, "shard_count": 2}, "shard_count is 2, but stream_arn attaches"),
-        ({"stream_mode": "on-demand", "shard_count": 2}, "shard_count is 2 with stream_mode 'on-"),
-        ({"warm_throughput_mibps": 9}, "warm_throughput_mibps is 9 with stream_mode 'provisioned'"),
+        ({"stream_arn": EXISTING, "stream_name": "orders"}, "stream_name must be omitted when"),
+        ({"stream_arn": EXISTING, "shard_count": 2}, "shard_count must be omitted when stream_a"),
+        ({"stream_mode": "on-demand", "shard_count": 2}, "shard_count must be omitted when"),
+        ({"warm_throughput_mibps": 9}, "warm_throughput_mibps must be omitted when"),
         (
             {"efo": {"function_name": "f"}, "standard": {"function_name": "f"}},
-            "'f' names two things; allowed: a name for each",
+            "the function names must differ, got 'f' twice",
         ),
+        ({"efo": {"parking_consumer": "lambda-standard"}}, "the parking_consumer and worker.name"),
     ],
 )
 def test_settings_that_contradict_each_other(values: dict[str, Any], refusal: str) -> None:

@@ -3,10 +3,12 @@ up is in the snapshots (``test_synth``)."""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
 
+from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly, Resource
 from tests.stacks.conftest import EFO_MAPPING, KEY, STANDARD_MAPPING, Synthesized
 
@@ -75,7 +77,7 @@ READ_STREAM = [
 ]
 READ_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:SubscribeToShard"]
 WRITE_LOGS = ["logs:CreateLogStream", "logs:PutLogEvents"]
-USE_LOT = [f"dynamodb:{each}Item" for each in ("Delete", "Get", "Put")]
+USE_LOT = [f"dynamodb:{each}Item" for each in ("BatchGet", "Delete", "Get", "Put")]
 USE_LOT += ["dynamodb:Query", "dynamodb:UpdateItem"]
 OF_THIS_ACCOUNT = {"StringEquals": {"s3:ResourceAccount": {"Ref": "AWS::AccountId"}}}
 # The only statements that may be about everything or everybody: they deny.
@@ -123,7 +125,7 @@ def test_with_a_bucket_and_a_key_it_may_use_these(otherwise: CloudAssembly) -> N
     function = otherwise.one(FUNCTION, Timeout=900).properties
     assert _allowed(otherwise, function) == [
         (WRITE_LOGS, "AWS::Logs::LogGroup"),
-        ("s3:PutObject", "AWS::S3::Bucket/aws/lambda/*", OF_THIS_ACCOUNT),
+        ("s3:PutObject", "AWS::S3::Bucket/*", OF_THIS_ACCOUNT),
         ("s3:ListBucket", "AWS::S3::Bucket", OF_THIS_ACCOUNT),
         (["kms:Decrypt", "kms:GenerateDataKey"], KEY),
         (READ_STREAM, STREAM),
@@ -176,3 +178,17 @@ def test_a_function_waits_for_what_it_may_do(distinct: CloudAssembly) -> None:
         needed = {each.logical_id for each in policies if role in each.properties["Roles"]}
         assert needed
         assert needed <= set(function.body["DependsOn"])
+
+
+def test_the_dashboard_name_includes_the_region(dev):
+    """Dashboards are global."""
+    name = dev.one("AWS::CloudWatch::Dashboard").properties["DashboardName"]
+    assert name == {"Fn::Join": ["", ["shardlane-dev-", {"Ref": "AWS::Region"}]]}
+
+
+def test_the_iam_reference_lists_every_granted_action(distinct, otherwise):
+    page = (ROOT / "docs/reference/iam.md").read_text("utf-8")
+    policies = str([each.of_type("AWS::IAM::Policy") for each in (distinct, otherwise)])
+    actions = set(re.findall(r"'((?:kinesis|dynamodb|s3|sqs|kms):\w+)'", policies))
+    assert len(actions) > 20
+    assert {each for each in actions if f"`{each}`" not in page} == set()

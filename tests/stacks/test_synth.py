@@ -37,7 +37,7 @@ def test_a_missing_node_is_named_with_what_to_do(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.parametrize("version", ["v18.20.4", "v8.0.0", "", "20.1.0"])
 def test_an_old_or_odd_node_is_refused(version: str) -> None:
-    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer; `node --version` says"):
+    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer; `node --version` printed"):
         check_version("node", version)
 
 
@@ -57,7 +57,7 @@ def test_what_the_user_silenced_stays_silenced(
 
 def test_a_bad_setting_stops_synthesis_before_anything_is_written(tmp_path: Path) -> None:
     stages = {"dev": {"shard_count": 0}}
-    with pytest.raises(SettingsError, match=r"stages\.dev\.shard_count is 0"):
+    with pytest.raises(SettingsError, match=r"stages\.dev\.shard_count must be .* got 0"):
         synthesize(tmp_path / "out", context={"stages": stages}, bundle=False)
     assert not list((tmp_path / "out").glob("*.template.json"))
 
@@ -173,11 +173,11 @@ def _reported(folder: Path) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize(
     "settings",
-    [DISTINCT | {"worker": {"image": ECR_IMAGE}}, OTHERWISE],
+    [DISTINCT | {"worker": {"image": ECR_IMAGE}, "payload_bucket": True}, OTHERWISE],
     ids=["distinct", "otherwise"],
 )
 def test_nothing_is_found_that_has_no_reason(tmp_path: Path, settings: dict[str, Any]) -> None:
-    from stacks.stage import compose
+    from stacks.application import compose
     from stacks.synth import ROOT
 
     found = _findings(

@@ -116,6 +116,7 @@ ILL: dict[str, tuple[Stats | None, int]] = {
     "silent": (None, 5),
     "late": (shard(lag_ms=60_001), 3),
     "losing": (shard(lag_ms=HALF_DAY_MS + 1), 3),
+    "stalled": (shard(stall_reason="ExpiredTokenException"), 2),
     "gaps": (replace(WELL, counters=Counters(gaps=1)), 1),
     "checkpoint-age": (shard(checkpoint_age_ms=300_001), 3),
     "held-up": (replace(WELL, held=(HELD,)), 3),
@@ -167,7 +168,7 @@ def test_a_worker_that_is_well_raises_nothing(what: str, alarms: dict[str, Alarm
 NOT_SHOWN = {"BytesRead", "LeasesTaken", "Checkpoints"}
 BUSY = Stats(
     counters=Counters(**{each.name: 7 for each in fields(Counters)}),
-    shards=(replace(SHARD, behind_ms=1, unsettled=1, checkpoint_age_ms=1.0),),
+    shards=(replace(SHARD, behind_ms=1, unsettled=1, checkpoint_age_ms=1.0, stall_reason="a"),),
     channel_depth=1,
     keys_aside=1,
     held=(HELD,),
@@ -186,7 +187,9 @@ def written(assembly: CloudAssembly, *reports: Stats) -> list[Datum]:
 
 
 def widgets_of(assembly: CloudAssembly) -> tuple[Widget, ...]:
-    return read_dashboard(assembly.folder).widgets
+    """Those below the alarms, positioned as if the alarms were not there."""
+    alarms, *widgets = read_dashboard(assembly.folder).widgets
+    return tuple(replace(each, y=each.y - alarms.height) for each in widgets)
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,124 @@
+"""``cdk.json`` and ``-c`` arguments as users write them."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from stacks.config_file import MAX_MIB, read_context
+from stacks.errors import ConfigFileError, SettingsError
+from stacks.overrides import split_context
+from stacks.settings import stage_settings
+from stacks.synth import ROOT, file_context
+
+ARN = "arn:aws:kinesis:eu-west-1:111122223333:stream/orders"
+
+
+def dev(*arguments):
+    context = file_context() | dict(each.split("=", 1) for each in arguments)
+    overrides, unused = split_context(context, "dev")
+    assert unused == []
+    return stage_settings("dev", context["stages"], overrides)
+
+
+def test_overrides_reach_the_template(synthesized):
+    app = synthesized(
+        stages='{"dev": {"policy": "stop"}}',
+        policy="park",
+        shard_count="4",
+        dashboard_name="orders",
+        colour="blue",
+    )
+    assert app.one("AWS::Kinesis::Stream").properties["ShardCount"] == 4
+    for function in app.of_type("AWS::Lambda::Function"):
+        assert function.properties["Environment"]["Variables"]["FAILURE_POLICY"] == "park"
+    assert app.one("AWS::CloudWatch::Dashboard").properties["DashboardName"] == "orders"
+    assert "'colour' is not a setting and is ignored" in app.annotations
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "efo.mapping.batch_size=7",
+        "stages.dev.efo.mapping.batch_size=7",
+        'efo={"mapping": {"batch_size": 7}}',
+    ],
+)
+def test_a_nested_override_keeps_its_siblings(argument):
+    efo = dev(argument).efo
+    assert (efo.mapping.batch_size, efo.function_name) == (7, "order-latency-efo")
+
+
+def test_a_value_is_parsed_as_the_type_of_its_setting():
+    settings = dev("stream_name=2027", "load=true", "log_retention_days=14", "tags.cost.id=42")
+    assert (settings.stream_name, settings.load, settings.log_retention_days) == ("2027", True, 14)
+    assert settings.tags == {"application": "shardlane", "stage": "dev", "cost.id": "42"}
+    assert dev("payload_bucket=true").payload_bucket is True
+    assert dev("payload_bucket=old-payloads").payload_bucket == "old-payloads"
+
+
+def test_null_restores_a_default():
+    settings = dev(f"stream_arn={ARN}", "stream_name=null", "policy=null", "tags.stage=null")
+    assert (settings.stream_arn, settings.policy) == (ARN, "park")
+    assert settings.tags == {"application": "shardlane"}
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [
+        ("shard_count=four", "shard_count must be an integer from 1 to 10000, got 'four'"),
+        ("shard-count=4", "'shard-count' is not a setting; did you mean shard_count?"),
+        ("batch_size=4", "did you mean standard.mapping.batch_size or efo.mapping.batch_size?"),
+        ("efo.memory=256", "efo.memory is not a setting; did you mean efo.memory_mb?"),
+        ("stag=prod", "did you mean stage?"),
+        ("stages={", "stages must be a JSON object with one entry per stage, got '{'"),
+    ],
+)
+def test_a_wrong_override_is_rejected(argument, message):
+    with pytest.raises(SettingsError) as error:
+        dev(argument)
+    assert message in str(error.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+def test_encodings_and_line_endings_do_not_matter(tmp_path, encoding):
+    path = tmp_path / "cdk.json"
+    path.write_bytes('{\r\n"context": {"team": "Zoë"}\r\n}'.encode(encoding))
+    assert read_context(path) == {"team": "Zoë"}
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"", ":1: invalid JSON"),
+        (b'{\n// a comment\n"context": {}}', ":2: invalid JSON"),
+        (b'{\n"context": "\xff"}', ":2: the file must be UTF-8"),
+        (b"[]", 'with a "context" object'),
+        (b'{"context": null}', 'with a "context" object'),
+        (b"[" * 101 + b"]" * 101, "at most 100 levels"),
+        (b"[" * 200_000, "at most 100 levels"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_invalid_file_is_reported(tmp_path, data, message):
+    (tmp_path / "cdk.json").write_bytes(data)
+    with pytest.raises(ConfigFileError, match=f"cdk.json.*{message}"):
+        read_context(tmp_path / "cdk.json")
+
+
+def test_an_oversized_file_is_rejected(tmp_path):
+    with (tmp_path / "cdk.json").open("wb") as file:
+        file.truncate(MAX_MIB * 2**20 + 1)
+    with pytest.raises(ConfigFileError, match="at most 16 MiB"):
+        read_context(tmp_path / "cdk.json")
+
+
+def test_the_app_reports_file_and_line_with_exit_code_2(tmp_path):
+    shutil.copy(ROOT / "app.py", tmp_path)
+    shutil.copytree(ROOT / "stacks", tmp_path / "stacks")
+    (tmp_path / "cdk.json").write_text('{\n"context": {},}')
+    command = [sys.executable, tmp_path / "app.py"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    assert done.stderr.startswith(f"error: {tmp_path / 'cdk.json'}:2: invalid JSON")

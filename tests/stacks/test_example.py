@@ -1,0 +1,126 @@
+"""The example, copied out of the repository."""
+
+import importlib
+import json
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardlane_lab.aws.cloudwatch import embedded_data
+from shardlane_lab.aws.template import read_assembly
+from shardlane_lab.dashboard import read_dashboard
+from stacks import constructs
+from stacks.synth import ROOT
+
+BOTO3 = ("boto3", "botocore", "dateutil", "jmespath", "s3transfer", "six", "urllib3")
+INVOKE = """
+import json, sys, types
+sys.path[:0] = sys.argv[1:]
+import billing
+import shardlane.parking.dynamodb_store
+from shardlane.testing import without_tables
+
+context = types.SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000)
+with without_tables():
+    print(json.dumps(billing.lambda_handler(json.load(sys.stdin), context)))
+"""
+
+
+@pytest.fixture(scope="module")
+def copy(tmp_path_factory):
+    from aws_cdk import App
+
+    folder = tmp_path_factory.mktemp("example") / "billing"
+    shutil.copytree(ROOT / "examples" / "existing_stream", folder)
+    with pytest.MonkeyPatch.context() as patch:
+        # An editable installation has only a copy of the constructs, which can be out of date.
+        patch.setitem(sys.modules, "shardlane_cdk", constructs)
+        app = App(outdir=str(folder / "out"))
+        runpy.run_path(str(folder / "app.py"))["build"](app)
+        app.synth()
+    return folder
+
+
+def invoke(copy, runtime, *, with_layers):
+    """Runs without site-packages. ``runtime`` receives what Lambda provides, which is boto3."""
+    for name in BOTO3:
+        source = Path(importlib.import_module(name).__file__)
+        source = source.parent if source.stem == "__init__" else source
+        (runtime / source.name).symlink_to(source)
+    function = read_assembly(copy / "out").function("billing")
+    layers = [each / "python" for each in function.layer_folders if with_layers]
+    return subprocess.run(
+        [sys.executable, "-I", "-S", "-B", "-c", INVOKE, function.code_folder, *layers, runtime],
+        input=(copy / "events" / "orders.json").read_text("utf-8"),
+        env={
+            **function.environment,
+            "AWS_LAMBDA_FUNCTION_NAME": function.name,
+            "AWS_DEFAULT_REGION": "eu-west-1",
+            "AWS_ACCESS_KEY_ID": "local",
+            "AWS_SECRET_ACCESS_KEY": "local",
+            "AWS_EC2_METADATA_DISABLED": "true",
+            "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
+        },
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.fixture(scope="module")
+def log(copy, tmp_path_factory):
+    done = invoke(copy, tmp_path_factory.mktemp("runtime"), with_layers=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.splitlines()
+
+
+def test_the_handler_runs_with_only_its_assets_and_boto3(log):
+    assert json.loads(log[-1]) == {"batchItemFailures": []}
+    assert sum("billed order" in line for line in log) == 3
+
+
+def test_the_handler_cannot_be_imported_without_the_layer(copy, tmp_path):
+    assert "ModuleNotFoundError" in invoke(copy, tmp_path, with_layers=False).stderr
+
+
+def test_the_dashboard_shows_the_metrics_that_the_handler_publishes(copy, log):
+    published = {(each.name, each.dimensions) for line in log for each in embedded_data(line)}
+    metrics = read_dashboard(copy / "out").metrics
+    shown = {(each.name, each.dimensions) for each in metrics if each.namespace == "Shardlane"}
+    assert {name for name, _ in shown - published} == {"RestingKeys"}  # published by redrives
+    required = {
+        "ArrivalToHandlerLatency",
+        "IteratorAge",
+        "Throttles",
+        "FailedRecords",
+        "ParkedKeys",
+    }
+    assert required <= {each.name for each in metrics}
+
+
+def test_the_layer_has_licenses_and_nothing_specific_to_this_machine(copy):
+    (layer,) = read_assembly(copy / "out").function("billing").layer_folders
+    top = {path.name.partition("-")[0] for path in (layer / "python").iterdir()}
+    assert {name.removesuffix(".py") for name in top} == {
+        "aws_lambda_powertools",
+        "jmespath",
+        "shardlane",
+        "typing_extensions",
+    }
+    assert len(list(layer.glob("python/*.dist-info/**/LICENSE*"))) == 3
+    assert [*layer.rglob("*.pyc"), *layer.rglob("RECORD"), *layer.rglob("INSTALLER")] == []
+
+
+def test_every_scheduled_event_is_a_distinct_redrive_request(copy):
+    from shardlane import is_redrive
+
+    (schedule,) = read_assembly(copy / "out").schedules
+    events = [schedule.event_at(minute * 60_000) for minute in range(3)]
+    assert all(is_redrive(each) for each in events)
+    assert len({each["Records"][0]["eventID"] for each in events}) == 3
+    # Release 1c19683 rejects any other field in the request.
+    assert events[0]["Records"][0]["shardlane"] == {"redrive": {"keys": "due"}}

@@ -1,0 +1,182 @@
+"""Compares templates synthesized by each earlier release with today's."""
+
+import dataclasses
+import json
+import subprocess
+import sys
+from functools import cache
+
+import pytest
+
+from stacks.constructs import MappingProps, ParkingLot, Policy, StreamAlarms
+from tests.stacks import released_app
+from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.conftest import KEY, OTHERWISE
+from tests.stacks.deployment import conflicts, lost, replaced
+from tests.support.releases import RELEASES, checkout
+
+WORKER = {"image": "public.ecr.aws/orders/worker:1", "source": "efo"}
+STAGES = {
+    "1cff22f": {
+        "payload_bucket": True,
+        "redrive_every_min": 5,
+        "load": True,
+        "key_arn": KEY,
+        "alarm_email": "orders@example.com",
+        "standard": {"mapping": {"starting_position": "TRIM_HORIZON", "retry_attempts": 100}},
+        "efo": {"function_name": "f" * 64, "reserved_concurrency": 1},
+        "worker": WORKER,
+        "tags": {"team": "orders"},
+    },
+    "1c19683": OTHERWISE,
+}
+VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
+"""Any change to these creates a new version."""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    @cache
+    def folder_of(release):
+        out = tmp_path_factory.mktemp(release)
+        arguments = [released_app.__file__, out, release, json.dumps(STAGES[release])]
+        subprocess.run([sys.executable, *arguments], cwd=checkout(release), check=True)
+        released_app.synthesize_user_app(out / "upgraded-user", release)
+        return out
+
+    return lambda release, app: CloudAssembly(folder_of(release) / app)
+
+
+def names(assembly, kind, name):
+    return {each.properties[name] for each in assembly.of_type(kind)}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_users_app_keeps_every_table_bucket_queue_and_mapping(released, release):
+    before, after = released(release, "user"), released(release, "upgraded-user")
+    assert before.templates != after.templates
+    assert len(before.of_type("AWS::S3::Bucket")) == (2 if release == "1cff22f" else 1)
+    assert lost(before, after) == conflicts(before, after) == []
+    renamed = {"AWS::CloudWatch::Alarm"} if release == "1cff22f" else set()
+    assert {each.type for each in replaced(before, after)} == renamed
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_users_functions_keep_their_variables(released, release):
+    before, after = (
+        [each.properties["Environment"] for each in app.of_type("AWS::Lambda::Function")]
+        for app in (released(release, "user"), released(release, "upgraded-user"))
+    )
+    assert after == before
+
+
+def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
+    after = released("1cff22f", "upgraded-user")
+    (statement,) = (
+        each
+        for policy in after.of_type("AWS::IAM::Policy")
+        for each in policy.properties["PolicyDocument"]["Statement"]
+        if "s3:GetObject" in each["Action"]
+    )
+    bucket, path = after.follow(statement["Resource"])
+    assert (bucket.logical_id[:-8], path) == ("LotPayloads", "Arn/shardlane/*")
+    assert "s3:DeleteObject" in statement["Action"]
+    assert "Expiration" not in json.dumps(bucket.properties)
+    for table in after.of_type("AWS::DynamoDB::Table"):
+        assert table.properties["PointInTimeRecoverySpecification"]["PointInTimeRecoveryEnabled"]
+
+
+def test_a_single_stack_stage_replaces_only_its_dashboard(released, otherwise):
+    before = released("1c19683", "stage")
+    types = {each.type for each in replaced(before, otherwise)}
+    assert types - VERSIONED == {"AWS::CloudWatch::Dashboard"}
+    assert conflicts(before, otherwise) == []
+    assert set(before.outputs) == set(otherwise.outputs)
+
+
+@pytest.fixture(scope="module")
+def four_stacks(synthesized):
+    return synthesized(STAGES["1cff22f"] | {"layout": "four-stacks"})
+
+
+@pytest.mark.parametrize("part", ["stream", "consumers", "observability", "worker"])
+def test_four_stacks_lose_only_the_separate_redrive_functions(released, four_stacks, part):
+    name = f"shardlane-test-{part}"
+    before, after = released("1cff22f", "stage").stack(name), four_stacks.stack(name)
+    gone = [each.logical_id for each in replaced(before, after) if each.type not in VERSIONED]
+    assert [each for each in gone if not each.startswith(("StandardRedrive", "EfoRedrive"))] == []
+    assert conflicts(before, after) == []
+    # An export cannot change or disappear while another stack imports it.
+    old, new = before.templates[name]["Outputs"], after.templates[name]["Outputs"]
+    assert {key: new.get(key) for key in old} == old
+
+
+def test_four_stacks_keep_the_worker_name_and_the_redrive_rate(released, four_stacks):
+    for app in (released("1cff22f", "stage"), four_stacks):
+        assert names(app, "AWS::Events::Rule", "ScheduleExpression") == {"rate(5 minutes)"}
+        options = worker_options(app)
+        assert options["--consumer"] == "order-worker"
+        assert options["--parking-table"] == app.outputs["WorkerParkingTableName"]
+
+
+def worker_options(assembly):
+    (container,) = assembly.one("AWS::ECS::TaskDefinition").properties["ContainerDefinitions"]
+    words = container["Command"]
+    return dict(zip(map(str, words), words[1:], strict=False))
+
+
+def test_a_single_stack_attaches_existing_storage(synthesized):
+    worker = {"name": "w", "lease_table": "leases", "parking_table": "w-lot"}
+    app = synthesized(
+        {
+            "parking_table": "lot",
+            "payload_bucket": "payloads",
+            "standard": {"function_name": "f", "parking_consumer": "old-name"},
+            "efo": {"function_name": "e" * 64, "mapping": {"starting_position": "LATEST"}},
+            "worker": WORKER | worker | {"payload_bucket": "w-payloads"},
+        }
+    )
+    assert app.of_type("AWS::DynamoDB::Table") == app.of_type("AWS::S3::Bucket") == []
+    assert {len(each) for each in names(app, "AWS::Lambda::Function", "FunctionName")} == {1, 64}
+    function = app.one("AWS::Lambda::Function", FunctionName="f").properties
+    variables = function["Environment"]["Variables"]
+    assert (variables["PARKING_TABLE"], variables["PARKING_CONSUMER"]) == ("lot", "old-name")
+    expected = {"--consumer": "w", "--leases": "dynamodb:leases", "--parking-table": "w-lot"}
+    assert expected.items() <= worker_options(app).items()
+    task = app.one("AWS::ECS::TaskDefinition").properties
+    for role, resources in (
+        (function["Role"], [":table/lot", ":payloads/shardlane/*"]),
+        (task["TaskRoleArn"], [":table/w-lot", ":table/leases", ":w-payloads/shardlane/*"]),
+    ):
+        allowed = json.dumps(app.statements(app.follow(role)[0]))
+        assert [each for each in resources if each not in allowed] == []
+
+
+def test_mapping_props_work_as_a_dataclass_and_as_a_pydantic_model():
+    props = MappingProps(policy=Policy.STOP)
+    changed = dataclasses.replace(props, batch_size=7)
+    assert (changed.batch_size, changed.policy) == (7, Policy.STOP)
+    assert dataclasses.asdict(changed) == props.model_copy(update={"batch_size": 7}).model_dump()
+    with pytest.raises(ValueError, match="from 1 to 10000, got 0"):
+        dataclasses.replace(props, batch_size=0)
+
+
+def test_deprecated_calls_work_and_name_their_replacement(tmp_path):
+    from aws_cdk import App, Stack, aws_iam, aws_sns
+
+    app = App(outdir=str(tmp_path))
+    stack = Stack(app, "old")
+    lot = ParkingLot(stack, "Lot")
+    for method in ("grant_park", "grant_redrive"):
+        role = aws_iam.Role(stack, method, assumed_by=aws_iam.AccountRootPrincipal())
+        with pytest.warns(DeprecationWarning, match=r"use ParkingLot\.grant\(\)"):
+            getattr(lot, method)(role)
+    with pytest.warns(DeprecationWarning, match="use props=AlarmProps") as caught:
+        StreamAlarms(stack, "Alarms", stream_name="orders", topic=aws_sns.Topic(stack, "Topic"))
+    assert caught[0].filename == __file__
+    app.synth()
+    made = CloudAssembly(tmp_path)
+    for role in made.of_type("AWS::IAM::Role"):
+        assert {"dynamodb:PutItem", "dynamodb:DeleteItem"} < set(made.statements(role)[0]["Action"])
+    alarm = made.one("AWS::CloudWatch::Alarm", AlarmName="orders-reads-throttled")
+    assert alarm.properties["AlarmActions"] == [{"Ref": made.one("AWS::SNS::Topic").logical_id}]

@@ -1,0 +1,109 @@
+"""Runs ministack, a local AWS emulator with CloudFormation support, for ``tools/rehearse.py``."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+PACKAGES = "ministack==1.5.33,boto3"
+"""The emulator runs functions in its own environment, which needs boto3 as Lambda's does."""
+ACCOUNT, REGION = "000000000000", "eu-west-1"
+START_TIMEOUT_S = 120
+
+
+@contextmanager
+def emulator(folder: Path) -> Iterator[dict[str, str]]:
+    """Starts it on the loopback interface and yields an environment that points only at it."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    endpoint = f"http://localhost:{port}"
+    environment = {name: each for name, each in os.environ.items() if not name.startswith("AWS_")}
+    environment |= {
+        "AWS_ENDPOINT_URL": endpoint,
+        "AWS_ACCESS_KEY_ID": "test",
+        "AWS_SECRET_ACCESS_KEY": "test",
+        "AWS_REGION": REGION,
+        "AWS_DEFAULT_REGION": REGION,
+        "AWS_CONFIG_FILE": os.devnull,
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "CDK_DISABLE_CLI_TELEMETRY": "true",
+        "CDK_DISABLE_VERSION_CHECK": "true",
+        "BIND_HOST": "127.0.0.1",
+        "GATEWAY_PORT": str(port),
+        "MINISTACK_REGION": REGION,
+        "S3_DATA_DIR": str(folder / "s3"),
+        "TMPDIR": str(folder),
+        # The emulator must start no containers and open no other ports.
+        "DOCKER_HOST": f"unix://{folder / 'no-docker'}",
+        "IOT_MTLS_ENABLED": "0",
+        "SFTP_ENABLED": "0",
+    }
+    # Isolated, so that a function cannot import anything from this project's environment.
+    uv = [str(Path(sys.executable).with_name("uv")), "run", "--no-project", "--isolated"]
+    with (folder / "emulator.log").open("wb") as log:
+        process = subprocess.Popen(
+            [*uv, "--with", PACKAGES, __file__],
+            env=environment,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+        )
+        try:
+            _wait_for(endpoint, process)
+            yield environment
+        except BaseException:
+            lines = Path(log.name).read_text("utf-8", errors="replace").splitlines()
+            print("The end of the emulator's log:", *lines[-30:], sep="\n", file=sys.stderr)
+            raise
+        finally:
+            process.terminate()
+            process.wait()
+
+
+def _wait_for(endpoint: str, process: subprocess.Popen[bytes]) -> None:
+    until = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < until and process.poll() is None:
+        try:
+            urllib.request.urlopen(f"{endpoint}/_ministack/health", timeout=2).close()
+        except OSError:
+            time.sleep(0.2)
+        else:
+            return
+    sys.exit(f"error: the emulator did not respond at {endpoint} within {START_TIMEOUT_S} s")
+
+
+def _serve() -> None:
+    """Adds the two resource types that the emulator lacks. A flow log is accepted but not run."""
+    from ministack.app import main  # type: ignore[import-not-found]
+    from ministack.services import kinesis  # type: ignore[import-not-found]
+    from ministack.services.cloudformation import provisioners  # type: ignore[import-not-found]
+
+    def create(_logical_id: str, properties: Any, _stack: str) -> tuple[str, dict[str, Any]]:
+        status, _, body = kinesis._register_consumer(properties)
+        response = json.loads(body)
+        if status != 200:
+            raise ValueError(str(response))
+        return response["Consumer"]["ConsumerARN"], response["Consumer"]
+
+    def delete(arn: str, _properties: Any) -> None:
+        kinesis._deregister_consumer({"ConsumerARN": arn})
+
+    provisioners._RESOURCE_HANDLERS |= {
+        "AWS::Kinesis::StreamConsumer": {"create": create, "delete": delete},
+        "AWS::EC2::FlowLog": {"create": lambda name, *_: (name, {}), "delete": lambda *_: None},
+    }
+    main()
+
+
+if __name__ == "__main__":
+    _serve()
