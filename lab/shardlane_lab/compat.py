@@ -1,10 +1,12 @@
-"""Deprecated command-line flags of ``shardlane-lab``."""
+"""Deprecated command-line flags and price names of ``shardlane-lab``."""
 
 from __future__ import annotations
 
 import argparse
 import warnings
 from typing import Any
+
+from shardlane_cli.terminal import whole_number
 
 
 class DeprecatedFlag(argparse.Action):
@@ -33,3 +35,30 @@ class DeprecatedFlag(argparse.Action):
 def warn_usage(command: str, message: str) -> None:
     """Attributes the warning to ``__main__``, the only module for which Python shows it."""
     warnings.warn_explicit(message, DeprecationWarning, command, 0, module="__main__")
+
+
+def add_run_flags(parser: argparse.ArgumentParser) -> None:
+    advice = "use --target simulated without it, which supports every experiment"
+    parser.add_argument(
+        "--model", action=DeprecatedFlag, advice=advice, choices=("service", "fast")
+    )
+
+
+def add_validate_flags(parser: argparse.ArgumentParser) -> None:
+    advice = "omit it, and lower --seeds for a faster check"
+    parser.add_argument(
+        "--processes", action=DeprecatedFlag, advice=advice, type=whole_number(1, 10_000), default=1
+    )
+
+
+def add_schema_flag(parser: argparse.ArgumentParser) -> None:
+    """``--schema 1`` selects the first JSON layout for the fields whose type has changed since."""
+    advice = "read the default JSON layout instead (see docs/upgrading.md)"
+    parser.add_argument("--schema", action=DeprecatedFlag, advice=advice, type=int, choices=(1,))
+
+
+def current_price_name(name: str) -> str:
+    if name != "lambda_x86_64_gb_second":
+        return name
+    warn_usage("shardlane-lab", f"the price {name} is deprecated; use lambda_gb_second instead")
+    return "lambda_gb_second"

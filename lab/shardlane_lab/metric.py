@@ -98,12 +98,6 @@ def statistic_values(row: MinuteStatistic) -> dict[str, Any]:
     return values if row.values else {name: values[name] for name in values if name != "values"}
 
 
-def statistic_from(values: Any) -> MinuteStatistic:
-    """The same, read back."""
-    where, kept = dimensions(**values["dimensions"]), tuple(values.get("values", ()))
-    return MinuteStatistic(**values | {"dimensions": where, "values": kept})
-
-
 # --- percentiles, exact by nearest rank: each is a value that was measured ---
 
 
@@ -113,9 +107,9 @@ def percentile(ordered: Sequence[float], percent: float) -> float:
     ``percent`` is over 0 and at most 100. Raises ``ValueError`` otherwise, and for no values.
     """
     if not ordered:
-        raise ValueError("no values: a percentile of nothing does not exist")
+        raise ValueError("cannot compute a percentile of no values")
     if not 0 < percent <= 100:
-        raise ValueError(f"percent is {percent}; it must be over 0 and at most 100")
+        raise ValueError(f"percent must be greater than 0 and at most 100, got {percent}")
     # A fraction of the decimal text: 99.9 % of 1,000 is rank 999, whatever 99.9 is in binary.
     rank = math.ceil(Fraction(str(percent)) * len(ordered) / 100)
     return ordered[rank - 1]
@@ -144,6 +138,11 @@ class Distribution:
     p90: float
     p99: float
     maximum: float
+
+    def median_overlaps(self, other: Distribution) -> bool:
+        """Whether the confidence intervals of the two medians overlap."""
+        (low, high), (other_low, other_high) = self.p50_interval, other.p50_interval
+        return low <= other_high and other_low <= high
 
 
 def distribution(values: Iterable[float]) -> Distribution | None:

@@ -1,5 +1,4 @@
-"""The commands that run experiments, predict and report: ``run``, ``demo``, ``report``, ``poison``,
-``plan``, ``validate``."""
+"""The commands that run and report experiments: ``run``, ``demo`` and ``report``."""
 
 from __future__ import annotations
 
@@ -7,14 +6,16 @@ import argparse
 import asyncio
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardlane_cli.terminal import agreed, whole_number
+from shardlane_cli.terminal import agreed
+from shardlane_cli.text import printable
+from shardlane_lab import compat
 from shardlane_lab.cli.options import add_app, positive_seconds, template
 from shardlane_lab.cli.poison import FOLDER, compared
+from shardlane_lab.cli.predictions import add_calibration
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment import shipped
 from shardlane_lab.experiment.record import SAMPLES, Journal, Run, run_folders
@@ -27,81 +28,100 @@ if TYPE_CHECKING:
 def add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "run",
-        help="run an experiment locally, in virtual time or on AWS, and report it",
-        description="Runs an experiment, prints the tables and writes run.json, samples.jsonl, "
-        "metrics.jsonl and report.html; variants of an experiment run one after the other, into "
-        "a folder each. A run that is stopped keeps what it has.",
+        help="run a latency experiment locally, in simulation or on AWS",
+        description="Runs an experiment, prints the results, and writes run.json, samples.jsonl, "
+        "metrics.jsonl and report.html. Variants run in sequence, each in its own subfolder. "
+        "An interrupted run keeps the results collected so far.",
     )
     parser.add_argument(
         "experiment",
-        help=f"a TOML file, or one that ships with the lab: {', '.join(shipped())}",
+        help=f"a TOML file or a built-in experiment: {', '.join(shipped())}",
     )
     parser.add_argument(
         "--target",
         choices=("local", "simulated", "aws"),
         default="local",
-        help="local: the local Kinesis and Lambda in real time; simulated: the same code in "
-        "virtual time; aws: the deployed stacks",
+        help="where to run: on the local Kinesis and Lambda in real time (local) or in "
+        "virtual time (simulated), or on the deployed stack (aws)",
     )
     parser.add_argument(
         "--seconds",
         type=positive_seconds,
-        help="how long to send, instead of what the file says; its course is stretched with it",
+        help="override the experiment's duration; scheduled events are scaled to match",
     )
-    parser.add_argument("--out", type=Path, required=True, metavar="DIR", help="folder to write to")
-    aws = parser.add_argument_group("aws")
-    aws.add_argument("--stage", default="dev", help="of the deployed stacks")
-    aws.add_argument("--region", help="(default: as the environment or the profile says)")
-    aws.add_argument("--profile", help="of the AWS configuration")
+    parser.add_argument("--out", type=Path, required=True, metavar="DIR", help="output folder")
+    add_calibration(parser.add_argument_group("options for --target simulated"))
+    aws = parser.add_argument_group("options for --target aws")
+    aws.add_argument("--stage", default="dev", help="stage of the deployed stack")
+    aws.add_argument("--region", help="AWS Region (default: from the environment or profile)")
+    aws.add_argument("--profile", help="AWS profile to use")
     aws.add_argument(
         "--load",
         choices=("here", "region"),
         default="here",
-        help="who sends: this machine, or the load function in the region",
+        help="send records from this machine (here) or from the load function (region)",
     )
     aws.add_argument(
-        "--prices", type=Path, metavar="FILE", help="a price table instead of the one that ships"
+        "--prices", type=Path, metavar="FILE", help="TOML file that replaces the built-in prices"
     )
-    aws.add_argument("--yes", action="store_true", help="do not ask before it costs money")
+    aws.add_argument(
+        "--yes", action="store_true", help="accept the estimated cost without a prompt"
+    )
     add_app(parser)
+    compat.add_run_flags(parser)
     parser.set_defaults(execute=execute_run, endpoint_url=None)
 
 
 def execute_run(given: argparse.Namespace) -> int:
     from shardlane_lab.experiment import file as experiment_file
+    from shardlane_lab.experiment.volume import check_volume
 
     chosen = experiment_file.load_runs(experiment_file.find(given.experiment))
     if given.seconds is not None:
         chosen = {name: each.shortened(given.seconds) for name, each in chosen.items()}
+    check_volume(given.experiment, chosen.values(), on_aws=given.target == "aws")
+    if given.target == "simulated":
+        return _run_all(given, chosen, _simulated(given))
+    if given.model == "fast":
+        raise LabError("--model fast requires --target simulated")
     if given.target == "aws":
         from shardlane_cli.aws import explained
 
         with explained():
-            return _run_all(given, chosen, _on_aws(given, chosen))
-    if given.target == "simulated":
+            return _run_all(given, chosen, partial(play, world=_on_aws(given, chosen)))
+    return _run_all(given, chosen, partial(play, world=_locally(given)))
+
+
+def _simulated(given: argparse.Namespace) -> Callable[[Journal, Experiment], Run]:
+    if given.model != "fast":
         from shardlane_lab.experiment.virtual import SimulatedRun
 
-        return _run_all(given, chosen, SimulatedRun)
-    return _run_all(given, chosen, _locally(given))
+        return partial(play, world=partial(SimulatedRun, calibration=given.calibration))
+    from shardlane_lab.predict.fast_run import fast_run
+    from shardlane_lab.predict.model import CALIBRATIONS
+
+    return lambda journal, each: journal.save(fast_run(each, CALIBRATIONS[given.calibration]))
 
 
 def _run_all(
-    given: argparse.Namespace, chosen: Mapping[str, Experiment], world: Callable[..., Course]
+    given: argparse.Namespace,
+    chosen: Mapping[str, Experiment],
+    run_one: Callable[[Journal, Experiment], Run],
 ) -> int:
     from shardlane_lab.report import write_page
     from shardlane_lab.report.figures import figures
     from shardlane_lab.report.text import text_report
 
     journals = [Journal(given.out / name) for name in chosen]
-    runs = [play(*each, world) for each in zip(journals, chosen.values(), strict=True)]
+    runs = [run_one(*each) for each in zip(journals, chosen.values(), strict=True)]
     found = [figures(run) for run in runs]
-    print(text_report(found), flush=True)  # before anything that a full disk refuses
+    print(text_report(found), flush=True)  # first, in case the disk is full
     for journal in journals:
         journal.check()
     write_page(given.out / "report.html", found)
-    print(f"report:  {given.out / 'report.html'}")
+    print(printable(f"report:  {given.out / 'report.html'}"))
     for journal in journals:
-        print(f"samples: {journal.folder / SAMPLES}")
+        print(printable(f"samples: {journal.folder / SAMPLES}"))
     return 0 if all(run.record.complete for run in runs) else 1
 
 
@@ -134,13 +154,14 @@ def _on_aws(given: argparse.Namespace, chosen: Mapping[str, Experiment]) -> Call
     for each in chosen.values():
         check_fits(each, clients, outputs, in_region=in_region)
     for name in left_behind(clients, outputs):
-        print(f"Of another run, or left by one that was killed, and billed by the hour: {name}")
+        print(f"Stream consumer {name} from another run is still registered and billed hourly.")
     region = outputs["StreamArn"].split(":")[3]
     prices = read_prices(region, given.prices)
     for each in chosen.values():
-        print(f"{each.name} will cost at most {run_cost(each, prices)} in {region} ({prices})")
-    if not agreed(f"Run it on {outputs['StreamArn']}?", yes=given.yes):
-        raise LabError("not run")
+        estimate = f"{run_cost(each, prices)} in {region} ({prices})"
+        print(printable(f"Estimated cost of {each.name}, without logs and metrics: {estimate}"))
+    if not agreed(f"Run the experiment on {outputs['StreamArn']}?", yes=given.yes):
+        raise LabError("the run was canceled")
     variables = {"AWS_REGION": region, "AWS_DEFAULT_REGION": region}
     if given.profile:
         variables["AWS_PROFILE"] = given.profile
@@ -159,15 +180,17 @@ ROUNDS = ("round-1", "round-2")
 def add_demo(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "demo",
-        help="run both rounds of the published comparison and report them",
-        description="Runs round-1 and round-2 on this machine, then compares what one poison "
-        "record does to other keys, in virtual time. Prints what was found beside the published "
-        "figures and writes one report.",
+        help="compare the latency of four consumer types on this machine",
+        description="Runs both rounds of a published latency measurement on this machine, then "
+        "simulates how one bad record affects other keys. Prints a summary and writes an HTML "
+        "report. No AWS account is needed.",
     )
     parser.add_argument(
-        "--seconds", type=positive_seconds, default=30.0, help="how long each round"
+        "--seconds", type=positive_seconds, default=30.0, help="duration of each round"
     )
-    parser.add_argument("--out", type=Path, default=Path("out/demo"), metavar="DIR")
+    parser.add_argument(
+        "--out", type=Path, default=Path("out/demo"), metavar="DIR", help="output folder"
+    )
     parser.add_argument("--verbose", action="store_true", help="print all tables")
     add_app(parser)
     parser.set_defaults(execute=execute_demo)
@@ -199,23 +222,28 @@ def execute_demo(given: argparse.Namespace) -> int:
         journal.check()
     write_poison(given.out / FOLDER, poison)
     write_page(given.out / "report.html", found, poison)
-    print(f"report: {given.out / 'report.html'}")
+    print(printable(f"report: {given.out / 'report.html'}"))
     return 0 if all(run.record.complete for run in runs) else 1
 
 
 def add_report(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "report",
-        help="report runs that are on disk, side by side",
-        description="Prints the tables of one or more runs and, with --html, writes the page.",
+        help="show and compare the results of saved runs",
+        description="Prints the results of one or more saved runs and compares their latency.",
     )
     parser.add_argument(
-        "runs", nargs="+", type=Path, metavar="DIR", help="folder of a run, or of runs"
+        "runs",
+        nargs="+",
+        type=Path,
+        metavar="DIR",
+        help="a run folder, or a folder that contains runs",
     )
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--json", action="store_true", help="print JSON instead of tables")
-    form.add_argument("--markdown", action="store_true", help="print the main tables for a page")
-    parser.add_argument("--html", type=Path, metavar="FILE", help="write the page there too")
+    form.add_argument("--markdown", action="store_true", help="print the main tables as Markdown")
+    parser.add_argument("--html", type=Path, metavar="FILE", help="also write an HTML report")
+    compat.add_schema_flag(parser)
     parser.set_defaults(execute=execute_report)
 
 
@@ -229,90 +257,7 @@ def execute_report(given: argparse.Namespace) -> int:
         found = read_figures(run_folders(given.runs))
     except (FileNotFoundError, ValueError) as error:
         raise LabError(str(error)) from error
-    print(render(*found))
+    print(json_report(*found, schema=1) if given.schema == 1 else render(*found))
     if given.html is not None:
         write_page(given.html, *found)
     return 0
-
-
-def add_plan(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "plan",
-        help="compare the ways of reading a stream by latency and price",
-        description="Sizes the stream, plays the ways of reading it in a model, prices them from a "
-        "dated table, and says which to take and what rules the others out.",
-    )
-    stream = parser.add_argument_group("the stream")
-    stream.add_argument("--rate", dest="rate_per_s", type=float, required=True, metavar="N")
-    stream.add_argument("--size", dest="record_bytes", type=int, default=1024, metavar="BYTES")
-    stream.add_argument("--keys", type=int, default=1000, metavar="N", help="in use")
-    stream.add_argument("--shards", type=int, metavar="N", help="(default: what the load needs)")
-    stream.add_argument("--region", default="us-east-1", help="for the prices")
-    readers = parser.add_argument_group("the readers")
-    readers.add_argument(
-        "--consumers", type=int, default=1, metavar="N", help="applications that read everything"
-    )
-    readers.add_argument(
-        "--handler-ms", type=float, default=0.0, metavar="MS", help="time for one record"
-    )
-    readers.add_argument(
-        "--p99-ms",
-        dest="wanted_p99_ms",
-        type=float,
-        metavar="MS",
-        help="wanted from arrival to the end of handling",
-    )
-    readers.add_argument(
-        "--any-order", action="store_true", help="the order within a key does not matter"
-    )
-    readers.add_argument(
-        "--memory-mb", type=int, default=128, metavar="MB", help="of the functions"
-    )
-    parser.add_argument("--prices", type=Path, metavar="FILE", help="another price table")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of a screen")
-    parser.set_defaults(execute=execute_plan)
-
-
-def execute_plan(given: argparse.Namespace) -> int:
-    # Not above: no other command needs numpy, and importing it takes longer than all the rest.
-    from rich.console import Console
-
-    from shardlane_lab.predict.plan import Question, as_json, as_text, plan
-    from shardlane_lab.predict.prices import read_prices
-
-    asked = Question(**{each.name: getattr(given, each.name) for each in fields(Question)})
-    prices = read_prices(asked.region, given.prices)
-    with Console(stderr=True).status("Playing the ways of reading …"):
-        found = plan(asked, prices)
-    print((as_json if given.json else as_text)(found), end="")
-    return 0 if found.choice else 1
-
-
-def add_validate(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "validate",
-        help="compare the model with the published measurement",
-        description="Plays Round 1, which the model was fitted to, and Round 2, which it has to "
-        "predict, and prints both beside the published figures. Ends with status 0 only if every "
-        "bound holds.",
-    )
-    parser.add_argument(
-        "--seeds", type=whole_number(1, 10_000), default=100, help="runs of each round"
-    )
-    parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
-    parser.set_defaults(execute=execute_validate)
-
-
-def execute_validate(given: argparse.Namespace) -> int:
-    # Not above: no other command needs numpy, and importing it takes longer than all the rest.
-    from rich.console import Console
-    from rich.progress import Progress
-
-    from shardlane_lab.predict.validate import as_json, as_text, validate
-
-    console = Console(stderr=True)
-    with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:
-        running = progress.add_task("both rounds, H0 and H1", total=1.0)
-        cells = validate(given.seeds, lambda share: progress.update(running, completed=share))
-    print((as_json if given.json else as_text)(cells, given.seeds), end="")
-    return 0 if all(cell.holds for cell in cells) else 1

@@ -14,7 +14,7 @@ from typing import Any
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.terminal import Parser, exit_status
-from shardlane_lab.cli import experiments, poison, services
+from shardlane_lab.cli import experiments, poison, predictions, services
 from shardlane_lab.errors import EXTRAS, LabError
 
 
@@ -29,8 +29,8 @@ def parser() -> Parser:
     commands: Any = top.add_subparsers(dest="command", metavar="COMMAND")
     for add in (
         *(experiments.add_demo, experiments.add_run, experiments.add_report),
-        *(services.add_dashboard, poison.add_poison, experiments.add_plan),
-        *(experiments.add_validate, services.add_up, services.add_invoke, services.add_kinesis),
+        *(services.add_dashboard, poison.add_poison, predictions.add_plan),
+        *(predictions.add_validate, services.add_up, services.add_invoke, services.add_kinesis),
     ):
         add(commands)
     return top

@@ -17,8 +17,9 @@ from typing import Any
 
 from botocore.exceptions import ClientError
 
-from shardlane.latency import MESSAGE, samples_in_text
+from shardlane.measurement.latency import MESSAGE, samples_in_text
 from shardlane_cli.aws import Clients, code_of, explanation
+from shardlane_cli.text import shell_word
 from shardlane_lab.aws.mapping_config import RECOMMENDED, mapping_config
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.file import FAN_OUT_KINDS, Consumer, Experiment
@@ -37,25 +38,32 @@ OUTPUTS = (
 
 
 def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
-    """Raises ``LabError`` naming the stack or the output that is not there."""
+    """Reads the outputs of the stage's stack, or of the stacks that the four-stack app deployed.
+    Raises ``LabError`` naming a missing stack or output."""
     name = f"shardlane-{stage}"
-    try:
-        (stack,) = clients("cloudformation").describe_stacks(StackName=name)["Stacks"]
-    except ClientError as error:
-        if "does not exist" not in str(error):
-            raise
+    stacks = _existing(clients, name) or _existing(clients, f"{name}-stream", f"{name}-consumers")
+    if not stacks:
         raise LabError(
-            f"there is no stack {name} in this account and region; deploy it "
-            f"(npx aws-cdk@2 deploy -c stage={stage}) or name another --stage"
-        ) from error
-    outputs = {each["OutputKey"]: each["OutputValue"] for each in stack.get("Outputs", ())}
-    missing = [each for each in OUTPUTS if each not in outputs]
-    if missing:
-        raise LabError(
-            f"the stack {name} ({stack['StackStatus']}) has no output {', '.join(missing)}: "
-            "deploy it again"
+            f"stack {name} does not exist in this account and Region; deploy it with "
+            f"`npx aws-cdk@2 deploy -c stage={shell_word(stage)}` or choose another --stage"
         )
+    listed = (each for stack in stacks.values() for each in stack.get("Outputs", ()))
+    outputs = {each["OutputKey"]: each["OutputValue"] for each in listed}
+    if missing := ", ".join(each for each in OUTPUTS if each not in outputs):
+        where = " and ".join(f"{name} ({each['StackStatus']})" for name, each in stacks.items())
+        raise LabError(f"outputs are missing from {where}: {missing}; deploy the app again")
     return outputs
+
+
+def _existing(clients: Clients, *names: str) -> dict[str, Any]:
+    stacks: dict[str, Any] = {}
+    for name in names:
+        try:
+            (stacks[name],) = clients("cloudformation").describe_stacks(StackName=name)["Stacks"]
+        except ClientError as error:
+            if "does not exist" not in str(error):
+                raise
+    return stacks
 
 
 def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:
@@ -73,20 +81,22 @@ def check_fits(
     stream = clients("kinesis").describe_stream_summary(StreamName=outputs["StreamName"])
     shards = stream["StreamDescriptionSummary"]["OpenShardCount"]
     problems = [
-        f"{name}: only the local service does that; use --target local or simulated"
+        f"{name}: not supported on AWS; use --target local or simulated"
         for name in ("faults", "outages", "reshards")
         if getattr(experiment, name)
     ]
     if experiment.shards != shards:
-        problems.append(f"shards: the experiment has {experiment.shards}, the stream {shards}")
+        problems.append(
+            f"shards: the experiment needs {experiment.shards}, but the stream has {shards}"
+        )
     for consumer in experiment.consumers:
         if consumer.kind in FUNCTIONS:
             problems += _misfits(experiment, consumer, clients("lambda"), outputs)
     if in_region and "LoadFunctionName" not in outputs:
-        problems.append("--load region: the stage deploys no load function")
+        problems.append("--load region: this stage has no load function")
     if problems:
         listed = "\n".join(f"  {each}" for each in problems)
-        raise LabError(f"{experiment.name} cannot run on what is deployed:\n{listed}")
+        raise LabError(f"{experiment.name} does not match the deployed stack:\n{listed}")
 
 
 def _misfits(
@@ -96,12 +106,12 @@ def _misfits(
     mapping = functions.get_event_source_mapping(UUID=outputs[f"{name}MappingId"])
     function = functions.get_function_configuration(FunctionName=outputs[f"{name}FunctionName"])
     if consumer.count > 1:
-        yield f"{kind}: the stage deploys one"
+        yield f"{kind}: count must be 1 on AWS, got {consumer.count}"
     if mapping["State"] != "Enabled":
-        yield f"{kind}: its mapping is {mapping['State']}, not Enabled"
+        yield f"{kind}: the event source mapping is {mapping['State']}, not Enabled"
     workers = function.get("Environment", {}).get("Variables", {}).get("WORKERS", "1")
     if "workers" in consumer.model_fields_set and workers != str(consumer.workers):
-        yield f"{kind}: workers is {consumer.workers}, deployed is {workers}"
+        yield f"{kind}: workers is {consumer.workers}, but the deployed value is {workers}"
     known = RECOMMENDED.as_properties()
     config = mapping_config(
         {"StartingPosition": "LATEST"} | {each: mapping[each] for each in known if each in mapping}
@@ -109,7 +119,7 @@ def _misfits(
     wanted = asdict(experiment.mapping.over(config))
     for field, deployed in asdict(config).items():
         if wanted[field] != deployed:
-            yield f"{kind}: {field} is {wanted[field]}, deployed is {deployed}"
+            yield f"{kind}: {field} is {wanted[field]}, but the deployed value is {deployed}"
 
 
 # --- the run ------------------------------------------------------------------------------------
@@ -134,6 +144,7 @@ class AwsRun(InProcesses):
     """Whatever is registered or started for the run is gone when it ends, however it ends."""
 
     target = "aws"
+    active_within_s = 120.0
     quiet_s = 180.0
     """The functions' latency lines come late."""
     look_every_s = 10.0
@@ -183,17 +194,31 @@ class AwsRun(InProcesses):
         return replace(named, efo_consumer=f"{self.stream}-run-{self.collector.run}-{label}")
 
     async def prepare(self, stack: AsyncExitStack) -> None:
-        """Registers the stream consumers that the stage does not have; whoever reads with one
-        waits until it is ACTIVE."""
-        register = self._clients("kinesis").register_stream_consumer
+        """Registers the additional stream consumers one at a time, because an account can have
+        only five in the CREATING state."""
         for each in self.named:
             name = each.efo_consumer
             if name and name.startswith(f"{self.stream}-run-"):
-                self.progress.say(f"registering the stream consumer {name} for this run")
-                # Before the call: one that is registered and not answered has to go, too.
+                self.progress.say(f"registering stream consumer {name} for this run")
+                # Before the call, which can succeed even if its response is lost.
                 stack.push_async_callback(asyncio.to_thread, self.deregister, name)
-                arn = self._outputs["StreamArn"]
-                await asyncio.to_thread(register, StreamARN=arn, ConsumerName=name)
+                await self._register(name)
+
+    async def _register(self, name: str) -> None:
+        kinesis = self._clients("kinesis")
+        request = {"StreamARN": self._outputs["StreamArn"], "ConsumerName": name}
+        await asyncio.to_thread(kinesis.register_stream_consumer, **request)
+        deadline_s = time.monotonic() + self.active_within_s
+        while True:
+            await asyncio.sleep(self.tick_s)  # also keeps registrations under 5 calls per second
+            response = await asyncio.to_thread(kinesis.describe_stream_consumer, **request)
+            status = response["ConsumerDescription"]["ConsumerStatus"]
+            if status == "ACTIVE":
+                return
+            if time.monotonic() >= deadline_s:
+                raise LabError(
+                    f"stream consumer {name} is still {status} after {self.active_within_s:g} s"
+                )
 
     def deregister(self, name: str) -> None:
         """One that is gone already is fine."""
@@ -230,7 +255,7 @@ class AwsRun(InProcesses):
                 if each.seq is None:
                     self.collector.tell("poisoned", key=each.key)
                 elif each.seq in answer["not_sent"]:
-                    self.collector.tell("not-sent", seq=each.seq, reason="the puts failed")
+                    self.collector.tell("not-sent", seq=each.seq, reason="PutRecord failed")
                 else:
                     self.collector.tell("sent", seq=each.seq, put_ms=answer["first_put_ms"])
             self.collector.resends += answer["resends"]
@@ -279,7 +304,7 @@ class AwsRun(InProcesses):
         if self.collector.started_ms is None:
             return
         until_s = time.monotonic() + (self.metrics_s if self.complete else 0.0)
-        self.progress.say("reading the metrics of the run from CloudWatch")
+        self.progress.say("reading metrics from CloudWatch")
         while True:
             found = await asyncio.to_thread(list, self._minutes(self.collector.started_ms))
             self._statistics = found

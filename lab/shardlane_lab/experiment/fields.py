@@ -9,24 +9,31 @@ from typing import Any
 
 from shardlane_lab.experiment.file import Experiment
 
-_KINDS = {"number": "a number", "integer": "a whole number", "boolean": "true or false"}
+_KINDS = {"number": "number", "integer": "integer", "boolean": "Boolean"}
 _BOUNDS = {
     "minimum": "from {:,}",
-    "exclusiveMinimum": "above {:,}",
+    "exclusiveMinimum": "above {:,}, up",
     "maximum": "to {:,}",
-    "minLength": "that is not empty",
+    "minLength": "(not empty)",
 }
 
 
 def tables() -> str:
     """Markdown: one table of fields for each table of the file."""
     schema = Experiment.model_json_schema()
-    return "\n".join(_tables(schema | {"description": "The file itself."}, schema["$defs"], "", ""))
+    return "\n".join(
+        _tables(
+            schema | {"description": "These fields come before the first table."},
+            schema["$defs"],
+            "",
+            "",
+        )
+    )
 
 
 def _tables(table: dict[str, Any], known: dict[str, Any], heading: str, path: str) -> Iterator[str]:
-    yield f"### {heading or 'At the top'}\n\n{table['description'].splitlines()[0]}\n"
-    yield "| field | allowed | default | what it says |\n| --- | --- | --- | --- |"
+    yield f"### {heading or 'Top level'}\n\n{table['description'].splitlines()[0]}\n"
+    yield "| Field | Values | Default | Description |\n| --- | --- | --- | --- |"
     below = []
     for name, field in table["properties"].items():
         kind = next((each for each in field.get("anyOf", ()) if each != {"type": "null"}), field)
@@ -39,10 +46,10 @@ def _tables(table: dict[str, Any], known: dict[str, Any], heading: str, path: st
             below.append(
                 (inner, known, f"`[[{place}]]`" if listed else f"`[{place}]`", f"{place}.")
             )
-            allowed, default = f"tables, see {below[-1][2]}", "–"
+            allowed, default = below[-1][2], "–"
         else:
             allowed = _allowed(kind | (inner or {}))
-        default = "needed" if name in table.get("required", ()) else default
+        default = "required" if name in table.get("required", ()) else default
         yield f"| `{name}` | {allowed} | {default} | {field['description']} |"
     yield ""
     for each in below:
@@ -53,7 +60,7 @@ def _allowed(kind: dict[str, Any]) -> str:
     if "enum" in kind:
         return ", ".join(f"`{each}`" for each in kind["enum"])
     bounds = [text.format(kind[name]) for name, text in _BOUNDS.items() if name in kind]
-    return " ".join([_KINDS.get(kind["type"], "text"), *bounds])
+    return " ".join([_KINDS.get(kind["type"], "string"), *bounds])
 
 
 if __name__ == "__main__":

@@ -6,10 +6,10 @@ The docstrings of the fields are their descriptions, from which the tables in
 
 from __future__ import annotations
 
-import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -22,11 +22,13 @@ from pydantic import (
     model_validator,
 )
 
-from shardlane.load import MOST_SENDERS, LoadPlan
+from shardlane.measurement.load import MOST_SENDERS, LoadPlan
+from shardlane_cli.files import read_toml
 from shardlane_lab.aws.mapping_config import MappingConfig
 from shardlane_lab.errors import ExperimentError
 from shardlane_lab.experiment import shipped
 from shardlane_lab.experiment.record import Kind
+from shardlane_lab.experiment.schema import problems
 from shardlane_lab.kinesis.faults import Fault, FaultKind, FaultPlan
 
 MAPPING_KINDS: tuple[Kind, ...] = ("lambda-standard", "lambda-efo")
@@ -47,109 +49,109 @@ class _Table(BaseModel):
         for name in values if isinstance(values, dict) else ():
             if name not in cls.model_fields:
                 allowed = ", ".join(cls.model_fields)
-                raise ValueError(f"{name} is no field; allowed: {allowed}")
+                raise ValueError(f"unknown field {name!r}; valid fields are {allowed}")
         return values
 
 
 class _Event(_Table):
     at_s: float = Field(ge=0, le=86_400)
-    """When"""
+    """Seconds after the start"""
 
 
 class Step(_Event):
-    """Another rate from a moment on."""
+    """A change of the send rate."""
 
     rate_per_s: float = Field(ge=0, le=1000)
-    """Records a second from then on; 0 is none"""
+    """New rate in records per second; 0 pauses the producer"""
 
     @model_validator(mode="after")
     def _check(self) -> Step:
         if 0 < self.rate_per_s < 0.01:
-            raise ValueError("rate_per_s is 0 or at least 0.01")
+            raise ValueError(f"rate_per_s must be 0 or at least 0.01, got {self.rate_per_s:g}")
         return self
 
 
 class Burst(_Event):
-    """Many records at one moment."""
+    """Additional records that are sent at the same moment."""
 
     records: int = Field(ge=1, le=10_000)
-    """How many, beside the steady ones"""
+    """Number of additional records"""
 
 
 class PoisonRecord(_Event):
-    """A record that no handler can read."""
+    """A record that the handlers cannot parse."""
 
     key: int = Field(default=0, ge=0, le=999_999)
-    """Number of the key it is sent with"""
+    """Partition key number; 3 means `key-3`"""
 
 
 class Load(_Table):
-    """What the producer sends."""
+    """The records that the producer sends."""
 
     rate_per_s: float = Field(ge=0.01, le=1000)
-    """Records a second at the start"""
+    """Initial rate in records per second"""
     keys: int = Field(default=10, ge=1, le=1_000_000)
-    """Partition keys"""
+    """Number of partition keys"""
     distribution: Literal["turns", "uniform", "zipf"] = "turns"
-    """How keys are chosen: one after the other, at random, or the n-th 1/n as often"""
+    """Key selection: round robin, uniformly random, or Zipf (key *n* has weight 1/*n*)"""
     hot_key_share: float = Field(default=0.0, ge=0, le=1)
-    """Of the records, for `key-0` alone"""
+    """Fraction of the records that use `key-0`"""
     record_bytes: int = Field(default=0, ge=0, le=1_048_576)
-    """Of a record's data; never less than its own fields need, about 90"""
+    """Size to which payloads are padded; an unpadded payload has about 90 bytes"""
     handle_ms: float = Field(default=0.0, ge=0, le=60_000)
-    """What handling a record takes: the record says it, and every consumer obeys"""
+    """Time that each consumer spends on a record"""
     senders: int = Field(default=1, ge=1, le=MOST_SENDERS)
-    """Puts under way at once; with 1 each waits for the one before, as published"""
+    """Number of concurrent `PutRecord` calls"""
     steps: tuple[Step, ...] = Field(default=(), strict=False)
-    """Changes of the rate"""
+    """Rate changes"""
     bursts: tuple[Burst, ...] = Field(default=(), strict=False)
-    """Records at once"""
+    """Bursts of records"""
     poison: tuple[PoisonRecord, ...] = Field(default=(), strict=False)
-    """Records that cannot be handled"""
+    """Records that cannot be parsed"""
 
 
 class Consumer(_Table):
-    """One consumer, or ``count`` alike."""
+    """One or more identical consumers. Each `kind` can appear once."""
 
     kind: Kind
-    """How it reads, see below"""
+    """See [Consumer kinds](#consumer-kinds)"""
     count: int = Field(default=1, ge=1, le=50)
-    """How many alike"""
+    """Number of consumers"""
     interval_ms: float = Field(default=200, ge=0, le=60_000)
-    """Pollers only: the pause after each call (the library's: start to start)"""
+    """Pause after each poll (`boto3-get-records`) or polling period (`shardlane-polling`)"""
     workers: int = Field(default=1, ge=1, le=64)
-    """Handlers at once by key, of a function or the library's consumer; a published loop has 1"""
+    """Concurrent handlers. Lambda kinds default to the app's setting; boto3 kinds allow only 1"""
 
     @model_validator(mode="after")
     def _check(self) -> Consumer:
         if "interval_ms" in self.model_fields_set and self.kind not in POLLER_KINDS:
-            raise ValueError(f"interval_ms is for {' and '.join(POLLER_KINDS)} only")
+            raise ValueError(f"interval_ms applies only to {' and '.join(POLLER_KINDS)}")
         if self.workers > 1 and self.kind in BARE_KINDS:
-            raise ValueError(f"workers of {self.kind} is {self.workers}; allowed is 1")
+            raise ValueError(f"workers must be 1 for {self.kind}, got {self.workers}")
         return self
 
 
 class Mapping(_Table):
-    """Parameters of the functions' mappings; what is left out is as the app deploys it."""
+    """Event source mapping settings. Omitted fields keep the values of the CDK app."""
 
     batch_size: int | None = Field(default=None, ge=1, le=10_000)
-    """Records in a batch, at most"""
+    """Maximum number of records per batch"""
     window_s: int | None = Field(
         default=None, ge=0, le=300, serialization_alias="maximum_batching_window_s"
     )
-    """How long a batch may wait to fill"""
+    """Maximum batching window"""
     parallelization_factor: int | None = Field(default=None, ge=1, le=10)
-    """Concurrent batches of a shard, by partition key"""
+    """Concurrent batches per shard"""
     retry_attempts: int | None = Field(
         default=None, ge=-1, le=10_000, serialization_alias="maximum_retry_attempts"
     )
-    """Of a batch that fails; -1 is for ever"""
+    """Maximum retries of a failed batch; -1 is unlimited"""
     bisect: bool | None = Field(default=None, serialization_alias="bisect_batch_on_function_error")
-    """Whether a failing batch is halved"""
+    """Whether to split a failed batch in two"""
     max_record_age_s: int | None = Field(
         default=None, ge=60, le=604_800, serialization_alias="maximum_record_age_s"
     )
-    """After which a failing batch is given up"""
+    """Age at which records are discarded"""
 
     def over(self, config: MappingConfig) -> MappingConfig:
         """``config`` with the parameters that are set here."""
@@ -157,31 +159,33 @@ class Mapping(_Table):
 
 
 class FaultWindow(_Table):
-    """A fault of the local service; not for runs on AWS."""
+    """A fault injected into the local Kinesis. Not available on AWS."""
 
     kind: FaultKind = Field(strict=False)
-    """What goes wrong, as in a fault file of the local Kinesis"""
+    """Fault type, as in a fault file of the local Kinesis"""
     operation: str | None = None
-    """Of which operation; else of any"""
+    """Affected API operation; all operations if omitted"""
     from_s: float = Field(default=0, ge=0, le=86_400)
-    """From when"""
+    """Start time"""
     until_s: float | None = Field(default=None, gt=0, le=172_800)
-    """Until when; else to the end"""
+    """End time; the end of the run if omitted"""
     probability: float = Field(default=1.0, ge=0, le=1)
-    """At each call or event"""
+    """Probability per call or event"""
     burst: int = Field(default=1, ge=1, le=10_000)
-    """How often in a row once it begins"""
+    """Number of consecutive faults each time one is triggered"""
     ms: float = Field(default=0, ge=-3_600_000, le=3_600_000)
-    """Of a latency or a clock skew"""
+    """Amount of `latency` or `clock-skew`"""
     records: int = Field(default=1, ge=1, le=10_000)
-    """Of a duplicate delivery"""
+    """Number of records that a `duplicate` fault repeats"""
 
     @model_validator(mode="after")
     def _check(self) -> FaultWindow:
         if self.until_s is not None and self.until_s <= self.from_s:
-            raise ValueError(f"until_s is {self.until_s:g}; allowed is more than from_s")
+            raise ValueError(
+                f"until_s must be greater than from_s ({self.from_s:g}), got {self.until_s:g}"
+            )
         if self.kind is FaultKind.LATENCY and self.ms <= 0:
-            raise ValueError(f"ms of a latency is {self.ms:g}; allowed is more than 0")
+            raise ValueError(f"ms must be greater than 0 for a latency fault, got {self.ms:g}")
         self.rule()
         return self
 
@@ -195,10 +199,10 @@ class FaultWindow(_Table):
 
 
 class Outage(_Event):
-    """Nobody can read the stream for a while; writing goes on."""
+    """A period in which all reads fail and writes continue."""
 
     seconds: Seconds
-    """How long it lasts"""
+    """Duration"""
 
     def windows(self) -> Iterator[FaultWindow]:
         """Polls and new subscriptions are refused; a subscription that stands ends with an
@@ -213,75 +217,75 @@ class Outage(_Event):
 
 
 class Reshard(_Event):
-    """A change of the number of shards (UpdateShardCount)."""
+    """A call to `UpdateShardCount`."""
 
     shards: int = Field(ge=1, le=100)
-    """How many then; from half to twice as many"""
+    """New shard count, from half to twice the current count"""
 
 
 class Service(_Table):
-    """How the local Kinesis behaves."""
+    """Settings of the local Kinesis."""
 
     delays: Literal["none", "measured"] = "measured"
-    """At once, or as late as the service was when measured"""
+    """No delays, or delays drawn from the published measurement"""
     seed: int = Field(default=1, ge=0)
-    """Of delays, faults, keys and retries"""
+    """Random seed for delays, faults, keys and retries"""
 
 
 class Variant(BaseModel):
-    """What differs in one of several runs; beside these two, any field of the file itself."""
+    """One of several runs. A variant can also override any top-level field."""
 
     model_config = ConfigDict(
         extra="allow", frozen=True, strict=True, use_attribute_docstrings=True
     )
 
     name: Name
-    """Of its folder"""
+    """Name of the variant's output folder"""
     title: str | None = None
-    """For the report"""
+    """Title in the report"""
 
 
 class Experiment(_Table):
     """A checked experiment. Times in seconds and milliseconds, as the fields say."""
 
     name: Name
-    """As the file: lower-case letters, digits and hyphens"""
+    """Up to 63 lowercase letters, digits and hyphens"""
     title: str = Field(min_length=1)
-    """For the report"""
+    """Title in the report"""
     seconds: Seconds
-    """How long is sent"""
+    """Time for which the producer sends"""
     shards: int = Field(default=1, ge=1, le=100)
-    """Of the stream at the start"""
+    """Initial number of shards"""
     published_round: Literal["1", "2"] | None = None
-    """The published round that the report sets beside it"""
+    """Published round to compare with, as a string"""
     load: Load
-    """What is sent"""
+    """Producer settings"""
     consumers: tuple[Consumer, ...] = Field(min_length=1, strict=False)
-    """Who reads"""
+    """Consumers to measure"""
     mapping: Mapping = Mapping()
-    """Of the functions"""
+    """Event source mapping settings"""
     faults: tuple[FaultWindow, ...] = Field(default=(), strict=False)
-    """What goes wrong in the service"""
+    """Injected faults"""
     outages: tuple[Outage, ...] = Field(default=(), strict=False)
-    """When nobody can read"""
+    """Read outages"""
     reshards: tuple[Reshard, ...] = Field(default=(), strict=False)
-    """When the number of shards changes"""
+    """Shard count changes"""
     service: Service = Service()
-    """How the local service behaves"""
+    """Local Kinesis settings"""
     variants: tuple[Variant, ...] = Field(default=(), strict=False, max_length=50, exclude=True)
-    """Several runs, one after the other, instead of one"""
+    """Variations that run in sequence"""
 
     @model_validator(mode="after")
     def _check(self) -> Experiment:
         kinds = Counter(consumer.kind for consumer in self.consumers)
         names = Counter(variant.name for variant in self.variants)
         for field, remedy, counts in (
-            ("consumers", "write it once, with a count", kinds),
-            ("variants", "each needs a name of its own", names),
+            ("consumers", "list it once and set count", kinds),
+            ("variants", "names must be unique", names),
         ):
             for value, count in counts.items():
                 if count > 1:
-                    raise ValueError(f"{field}: {value!r} stands there {count} times; {remedy}")
+                    raise ValueError(f"{field}: {value!r} appears {count} times; {remedy}")
         events: dict[str, tuple[_Event, ...]] = {
             "load.steps": self.load.steps,
             "load.bursts": self.load.bursts,
@@ -293,14 +297,14 @@ class Experiment(_Table):
             latest_s = max((each.at_s for each in listed), default=0)
             if latest_s >= self.seconds:
                 raise ValueError(
-                    f"{field}: at_s is {latest_s:g}; allowed is less than seconds, {self.seconds:g}"
+                    f"{field}: at_s must be less than seconds ({self.seconds:g}), got {latest_s:g}"
                 )
         shards = self.shards
         for reshard in sorted(self.reshards, key=lambda each: each.at_s):
             if not shards / 2 <= reshard.shards <= shards * 2:
                 raise ValueError(
-                    f"reshards: shards is {reshard.shards}; allowed from {shards} shards is "
-                    f"{-(-shards // 2)} to {shards * 2} (UpdateShardCount)"
+                    f"reshards: shards must be from {-(-shards // 2)} to {shards * 2} (half to "
+                    f"twice the current count), got {reshard.shards}"
                 )
             shards = reshard.shards
         return self
@@ -326,11 +330,20 @@ class Experiment(_Table):
         )
 
     @property
+    def record_count(self) -> int:
+        """The length of ``plan().planned()``, without building that list."""
+        load = self.load
+        steps = sorted((each.at_s, each.rate_per_s) for each in load.steps)
+        periods = pairwise([(0.0, load.rate_per_s), *steps, (self.seconds, 0.0)])
+        steady = sum(round(rate * (until_s - from_s)) for (from_s, rate), (until_s, _) in periods)
+        return steady + sum(each.records for each in load.bursts) + len(load.poison)
+
+    @property
     def mean_rate_per_s(self) -> float:
         """Over the whole time, poison left out."""
         if not (self.load.steps or self.load.bursts):
             return self.load.rate_per_s
-        return sum(each.seq is not None for each in self.plan().planned()) / self.seconds
+        return (self.record_count - len(self.load.poison)) / self.seconds
 
     def fault_plans(self) -> list[tuple[float, FaultPlan]]:
         """``(from second, plan)`` in order; each plan takes the place of the one before."""
@@ -349,9 +362,9 @@ class Experiment(_Table):
 
     def shortened(self, seconds: float) -> Experiment:
         """The same course in another time: every moment moves along, rates and durations of
-        single records stay. Raises nothing that the experiment itself would not."""
+        single records stay. Raises ``ExperimentError`` if a time leaves its range."""
         values = _stretched(self.model_dump(exclude_unset=True), seconds / self.seconds)
-        return Experiment.model_validate(values | {"seconds": seconds})
+        return _checked(f"{self.name} with --seconds {seconds:g}", values | {"seconds": seconds})
 
 
 def _stretched(value: Any, share: float) -> Any:
@@ -379,7 +392,7 @@ def find(name_or_path: str) -> Path:
     if is_name and path.stem in known:
         return known[path.stem]
     raise ExperimentError(
-        f"no experiment {name_or_path!r}: neither a file nor one of {', '.join(known)}"
+        f"{name_or_path!r} is neither a file nor a built-in experiment ({', '.join(known)})"
     )
 
 
@@ -416,27 +429,12 @@ def _merged(values: dict[str, Any], changed: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    try:
-        return {"variants": []} | tomllib.loads(path.read_text(encoding="utf-8"))
-    except ValueError as error:
-        raise ExperimentError(f"{path}: not TOML in UTF-8: {error}") from error
+    return {"variants": []} | read_toml(path)
 
 
-def _checked(path: Path, values: dict[str, Any], where: str = "") -> Experiment:
+def _checked(source: Path | str, values: dict[str, Any], prefix: str = "") -> Experiment:
     try:
         return Experiment.model_validate(values)
     except ValidationError as error:
-        raise ExperimentError(f"{path}:\n" + "\n".join(_problems(error, where))) from error
-
-
-def _problems(error: ValidationError, where: str) -> Iterator[str]:
-    for each in error.errors():
-        if each["type"] == "too_short" and each["input"]:
-            continue  # said of a list whose items have problems of their own, which are listed
-        field = (where + ".".join(str(part) for part in each["loc"])).rstrip(".")
-        if each["type"] == "value_error":  # one of our own: it names what was found
-            said = str(each["ctx"]["error"])
-        else:
-            said = each["msg"]
-            said += "" if each["type"] == "missing" else f"; found {each['input']!r}"
-        yield f"  {field}: {said}" if field else f"  {said}"
+        listed = "".join(f"\n  {each}" for each in problems(error, prefix))
+        raise ExperimentError(f"{source} is not a valid experiment:{listed}") from error

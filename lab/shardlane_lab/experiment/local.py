@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
 from typing import Any
 
-from shardlane.latency import samples_in_text
+from shardlane.measurement.latency import samples_in_text
 from shardlane_lab.aws.mapping import PollTiming
 from shardlane_lab.aws.stack import LocalStack, StackOptions
 from shardlane_lab.aws.template import ConsumerSpec, MappingSpec, Template
@@ -32,7 +32,9 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
     streams = {mapping.stream for mapping in template.mappings}
     if len(streams) != 1:
         listed = ", ".join(sorted(streams)) or "none"
-        raise ExperimentError(f"the template's mappings must read one stream; they read: {listed}")
+        raise ExperimentError(
+            f"the app's event source mappings must read exactly one stream, got {listed}"
+        )
     (stream,) = streams
     functions = {each.name: each for each in template.functions}
     registered = {each.name: each for each in template.consumers}
@@ -78,7 +80,10 @@ def _deployed(kind: Kind, template: Template) -> MappingSpec:
         if mapping.kind == wanted:
             return mapping
     source = "a registered stream consumer" if wanted == "efo" else "the stream"
-    raise ExperimentError(f"{kind}: the template has no mapping on {source}")
+    raise ExperimentError(
+        f"{kind} requires an event source mapping on {source}, but the app has none; "
+        "experiments run on shardlane's measurement app, so omit --app and --assembly"
+    )
 
 
 def _copy(mapping: MappingSpec, number: str) -> MappingSpec:
@@ -112,7 +117,7 @@ class LocalRun(InProcesses):
         self._labels = {each.function: each.label for each in self.named}
 
     async def prepare(self, stack: AsyncExitStack) -> None:
-        self.progress.say("starting the local Kinesis, the functions and their mappings")
+        self.progress.say("starting the local Kinesis and Lambda")
         service = self.experiment.service
         measured = service.delays == "measured"
         options = StackOptions(

@@ -89,8 +89,8 @@ class Process:
 
     def failure(self, what: str) -> str:
         status = self._process.returncode if self._process else None
-        said = "\n  ".join(self._last_lines) or "(nothing)"
-        return f"{self.name} {what} (exit status {status}); its last words:\n  {said}"
+        said = "\n  ".join(self._last_lines) or "(none)"
+        return f"{self.name} {what} (exit status {status}); last output:\n  {said}"
 
     @property
     def died(self) -> bool:
@@ -206,7 +206,7 @@ class Boto3Client:
 
 
 async def _produce(given: Mapping[str, Any]) -> None:
-    from shardlane.load import MOST_SENDERS, load_plan
+    from shardlane.measurement.load import MOST_SENDERS, load_plan
     from shardlane_lab.experiment.readers import produce
 
     client, plan = Boto3Client(MOST_SENDERS), load_plan(given["load"])

@@ -14,6 +14,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from shardlane_cli.text import printable
 from shardlane_lab.experiment.record import Gauge, Sample, sample_from
 from shardlane_lab.metric import percentile
 
@@ -64,15 +65,19 @@ class Collector:
             case "not-sent":
                 self.producer_failures += 1
                 self.remarks.append(f"record {values['seq']} was not sent: {values['reason']}")
-            case "unreadable" | "interrupted":
-                self.remarks.append(f"{event}: {values}")
+            case "unreadable":
+                self.remarks.append(
+                    "{label} skipped record {sequence_number}: {reason}".format_map(values)
+                )
+            case "interrupted":
+                self.remarks.append("{label} retried a failed read: {reason}".format_map(values))
             case _:
                 raise ValueError(f"unknown event {event!r}: {values}")
 
     def sample(self, values: Mapping[str, Any]) -> None:
         sample = sample_from({**values, "run": self.run})
         if sample.label not in self.samples:
-            self.remarks.append(f"a sample of {sample.label!r}, who is no consumer of this run")
+            self.remarks.append(f"ignored a sample from the unknown consumer {sample.label!r}")
             return
         self.samples[sample.label].append(sample)
         self._seen[sample.label].add(sample.seq)
@@ -143,7 +148,8 @@ class Progress:
     def say(self, what: str) -> None:
         """One line that stays."""
         self._drawn_s = time.monotonic()
-        self._console.print(f"[bold]{self._title}[/bold] · {what}", highlight=False)
+        line = Text.assemble((self._title, "bold"), f" · {printable(what)}")
+        self._console.print(line, soft_wrap=True)
 
     def update(self, collector: Collector, elapsed_s: float, seconds: float) -> None:
         now_s = time.monotonic()
@@ -179,7 +185,7 @@ class Progress:
 def _table(collector: Collector) -> Table:
     table = Table(box=None, pad_edge=False)
     table.add_column("consumer")
-    for heading in ("received", "to come", "p50 ms", "p99 ms", "throttled"):
+    for heading in ("received", "pending", "p50 ms", "p99 ms", "throttled"):
         table.add_column(heading, justify="right")
     for label, samples in collector.samples.items():
         latencies = sorted(sample.arrival_to_receive_ms for sample in samples[-RECENT:])

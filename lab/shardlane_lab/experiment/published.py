@@ -16,6 +16,11 @@ from shardlane_lab.experiment.record import Kind
 Range = tuple[float, float]
 """The smallest and the largest of the published minutes."""
 
+FAN_OUT_NOTE = (
+    "The local fan-out delay is drawn from the published figures, so the two agree by design."
+)
+"""Accompanies every comparison of local or simulated fan-out latency with the published one."""
+
 _SECONDS = 600.0
 """Both rounds: "5 records/s for 10 minutes"."""
 
@@ -65,7 +70,9 @@ def published_round(name: str) -> PublishedRound:
     """Raises ``ValueError`` naming the rounds that there are."""
     rounds = published_rounds()
     if name not in rounds:
-        raise ValueError(f"no published round {name!r}; there are {', '.join(sorted(rounds))}")
+        raise ValueError(
+            f"published_round must be one of {', '.join(sorted(rounds))}, got {name!r}"
+        )
     return rounds[name]
 
 
@@ -121,13 +128,13 @@ def extrapolations(
         "more than 3 pollers": pollers > 3,
         "more than 2 EFO consumers": kinds.count("lambda-efo") + kinds.count("boto3-efo") > 2,
         "more than 1 standard mapping": mappings > 1,
-        "several pollers without a standard mapping beside them": pollers > 1 and not mappings,
-        "polls not every 200 ms": bool(set(paces_ms) - {200.0}),
-        "a handler that takes time": handles,
+        "several pollers without a standard mapping": pollers > 1 and not mappings,
+        "a polling interval other than 200 ms": bool(set(paces_ms) - {200.0}),
+        "nonzero handler time": handles,
         "ParallelizationFactor": parallel,
         "a batch window": waits,
-        "a rate other than 5 records/s a shard": rate_per_s != 5,
-        "byte limits": rate_per_s * record_bytes > 64 * 1024,
+        "a rate other than 5 records/s per shard": rate_per_s != 5,
+        "more than 64 KiB/s per shard": rate_per_s * record_bytes > 64 * 1024,
         "more than one shard": shards > 1,
         "a region other than ap-northeast-1": region != "ap-northeast-1",
     }
@@ -141,13 +148,13 @@ def outside_measured_range(experiment: Experiment) -> list[str]:
     kinds = [consumer.kind for consumer in consumers]
     has_functions = any(kind in MAPPING_KINDS for kind in kinds)
     clauses = {
-        "a rate that changes": load.steps or load.bursts,
+        "a variable rate": load.steps or load.bursts,
         "a hot key": load.hot_key_share > 0,
-        "several puts at once": load.senders > 1,
-        "records that cannot be handled": load.poison,
-        "faults of the service": experiment.faults or experiment.outages,
+        "concurrent producers": load.senders > 1,
+        "poison records": load.poison,
+        "injected faults": experiment.faults or experiment.outages,
         "resharding": experiment.reshards,
-        "the library's own consumer": any(kind.startswith("shardlane-") for kind in kinds),
+        "the shardlane worker": any(kind.startswith("shardlane-") for kind in kinds),
     }
     found = extrapolations(
         kinds,

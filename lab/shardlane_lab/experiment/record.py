@@ -15,8 +15,9 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TextIO, TypeVar
 
+from shardlane_cli.files import InputError, read_json, read_json_lines
 from shardlane_lab.errors import LabError
-from shardlane_lab.metric import MinuteStatistic, statistic_from, statistic_values
+from shardlane_lab.metric import MinuteStatistic, statistic_values
 
 if TYPE_CHECKING:
     from shardlane.consumer.stats import Stats
@@ -71,12 +72,12 @@ def sample_from(values: Any) -> Sample:
     out. Raises ``ValueError`` naming the field that is missing.
     """
     if not isinstance(values, dict):
-        raise ValueError(f"not a sample: {values!r} is no JSON object")
+        raise ValueError(f"a sample must be a JSON object, got {values!r}")
     known = {name: value for name, value in values.items() if name in _FIELDS}
     try:
         return Sample(**known)
     except TypeError as error:
-        raise ValueError(f"not a sample: {error}; found the fields {sorted(values)}") from error
+        raise ValueError(f"invalid sample: {error}; got the fields {sorted(values)}") from error
 
 
 GAUGE_EVERY_S = 1.0
@@ -190,27 +191,23 @@ def write_run(folder: Path, run: Run) -> None:
     _write_lines(folder / METRICS, (_line(statistic_values(row)) for row in run.statistics))
     if run.gauges:
         _write_lines(folder / GAUGES, (_line(asdict(gauge)) for gauge in run.gauges))
+    else:
+        (folder / GAUGES).unlink(missing_ok=True)  # left by an earlier run in the same folder
 
 
 def read_run(folder: Path) -> Run:
-    """Raises ``FileNotFoundError`` if ``folder`` holds no run, ``ValueError`` if it is damaged.
+    """Raises ``FileNotFoundError`` if ``folder`` has no run and ``InputError`` for an invalid file.
 
-    Samples or metrics that were never written (the run died early) are none.
+    A run that was killed may lack files or end in a partial line; neither is an error.
     """
     path = folder / RECORD
     if not path.is_file():
-        raise FileNotFoundError(f"{folder} holds no run: {path.name} is missing")
-    values = json.loads(path.read_text(encoding="utf-8"))
-    try:
-        values["consumers"] = tuple(ConsumerRecord(**each) for each in values["consumers"])
-        record = RunRecord(**values)
-    except (KeyError, TypeError) as error:
-        raise ValueError(f"{path} is not a run record: {error}") from error
+        raise FileNotFoundError(f"{folder} is not a run folder: {path.name} is missing")
     return Run(
-        record,
-        read_lines(folder / SAMPLES, sample_from),
-        read_lines(folder / METRICS, statistic_from),
-        read_lines(folder / GAUGES, lambda values: Gauge(**values)),
+        _checked(RunRecord, read_json(path), path),
+        _read_lines(folder / SAMPLES, Sample),
+        _read_lines(folder / METRICS, MinuteStatistic),
+        _read_lines(folder / GAUGES, Gauge),
     )
 
 
@@ -228,18 +225,36 @@ def _write_lines(path: Path, lines: Iterable[str]) -> None:
         file.writelines(lines)
 
 
-def read_lines(path: Path, read: Callable[[Any], T]) -> list[T]:
-    """Of a file that may be missing. A last line that was cut off (a run that was killed) is left
-    out; any other that cannot be read raises ``ValueError`` with its number."""
-    lines = path.read_text(encoding="utf-8").split("\n") if path.is_file() else []
-    found = []
-    for number, line in enumerate(lines, start=1):
-        try:
-            found += [read(json.loads(line))] if line else []
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            if number < len(lines):  # only the last line has no newline: the writer died in it
-                raise ValueError(f"{path}:{number}: {error!r} in {line[:80]}") from error
-    return found
+def _read_lines(path: Path, kind: type[T]) -> list[T]:
+    lines = read_json_lines(path, allow_partial_end=True) if path.is_file() else ()
+    return [_checked(kind, values, path, number) for number, values in lines]
+
+
+_MAX_EPOCH_MS = 10**14
+_RANGES = {
+    "started_ms": (0, _MAX_EPOCH_MS),
+    "seconds": (0, 7 * 86_400),
+    "minute": (-1, 7 * 1_440),
+    "count": (1, 10**14),
+    **dict.fromkeys(("sent", "resends", "producer_failures", "batch"), (0, 10**14)),
+    **dict.fromkeys(("sent_ms", "arrival_ms", "recv_ms", "at_ms"), (-_MAX_EPOCH_MS, _MAX_EPOCH_MS)),
+}
+"""By field name. Reports divide by these fields, convert them to dates or size axes by them."""
+
+
+def _checked(kind: type[T], values: Any, path: Path, line: int | None = None) -> T:
+    # Imported here so that --help and the processes of a run do not load pydantic.
+    from shardlane_lab.experiment.schema import validated
+
+    if isinstance(values, dict) and isinstance(values.get("dimensions"), dict):
+        values["dimensions"] = sorted(values["dimensions"].items())
+    result = validated(kind, values, path, line)
+    for name in sorted(_RANGES.keys() & values.keys()):
+        minimum, maximum = _RANGES[name]
+        if not minimum <= getattr(result, name, minimum) <= maximum:
+            problem = f"{name}: must be from {minimum:g} to {maximum:g}, got {values[name]!r}"
+            raise InputError(path, problem, line)
+    return result
 
 
 _NUMBERS = re.compile(r"(\d+)")
@@ -278,7 +293,7 @@ class Journal:
         """Raises ``LabError`` if not all could be written."""
         if self._problem is not None:
             raise LabError(
-                f"cannot keep the run in {self.folder}: {self._problem.strerror}"
+                f"cannot save the run to {self.folder}: {self._problem.strerror}"
             ) from self._problem
 
     @contextmanager
@@ -308,7 +323,11 @@ class Journal:
             with self._writing():
                 file.close()
             self._file = None
-            run = result()
-            with self._writing():
-                write_run(self.folder, run)
+            run = self.save(result())
+        return run
+
+    def save(self, run: Run) -> Run:
+        """Writes and returns ``run``. ``check`` reports a failure to write it."""
+        with self._writing():
+            write_run(self.folder, run)
         return run

@@ -37,6 +37,9 @@ class RetryRules:
     """1.0 is botocore; anything else is a calibration."""
 
 
+RETRY_CALIBRATIONS = {"H0": RetryRules(), "H1": RetryRules(backoff_factor=1.29)}
+
+
 class RetryingClient:
     """One boto3 client: its quota, and the attempts of the call it is making."""
 
@@ -70,9 +73,14 @@ class RetryingClient:
 class SdkClient:
     """A ``readers.Client`` on the service's model."""
 
-    def __init__(self, kinesis: InProcessKinesis, uniform: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        kinesis: InProcessKinesis,
+        uniform: Callable[[], float],
+        rules: RetryRules | None = None,
+    ) -> None:
         self._kinesis = kinesis
-        self._retries = RetryingClient(RetryRules(), uniform)
+        self._retries = RetryingClient(rules or RetryRules(), uniform)
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Any:
         return await self._retried(lambda: self._kinesis.call(operation, request))

@@ -70,7 +70,7 @@ class Course(ABC):
             async with AsyncExitStack() as stack:
                 await self.prepare(stack)
                 await self.read(stack)
-                self.progress.say(f"{len(self.collector.samples)} consumers are reading; sending")
+                self.progress.say("consumers are ready; sending records")
                 await self.send(stack)
                 await until_received(self.collector, self.quiet_s, self.look)
                 self.complete = self.collector.has_ended
@@ -134,19 +134,22 @@ class Course(ABC):
         return Run(record, collector.all_samples(), self.statistics(start_ms), gauges)
 
     def environment(self) -> Mapping[str, Any]:
-        """What it ran on: the service's settings, the whole experiment, and why its figures are an
-        extrapolation, if they are."""
-        return {
-            **self.experiment.service.model_dump(),
-            "experiment": self.experiment.model_dump(mode="json", exclude_defaults=True),
-            "outside_measured_range": outside_measured_range(self.experiment),
-        }
+        return described(self.experiment)
 
     def statistics(self, start_ms: float) -> list[MinuteStatistic]:
         return per_minute(self.data, start_ms)
 
     def now_ms(self) -> float:
         return time.time_ns() / 1e6
+
+
+def described(experiment: Experiment) -> dict[str, Any]:
+    """The settings that ``run.json`` records for a run on the local Kinesis."""
+    return {
+        **experiment.service.model_dump(),
+        "experiment": experiment.model_dump(mode="json", exclude_defaults=True),
+        "outside_measured_range": outside_measured_range(experiment),
+    }
 
 
 class InProcesses(Course):
@@ -186,7 +189,7 @@ class InProcesses(Course):
     async def has_sent(self, producer: Process) -> None:
         await producer.finished.wait()
         if producer.died:
-            raise ProcessError(producer.failure("died"))
+            raise ProcessError(producer.failure("failed"))
 
     async def _started(self, stack: AsyncExitStack, settings: dict[str, Any]) -> Process:
         process = Process({"stream": self.stream, **settings}, self.collector.tell)
@@ -212,7 +215,7 @@ class InProcesses(Course):
     async def look(self) -> None:
         for reader in self._readers:
             if reader.finished.is_set():  # none does of itself
-                raise ProcessError(reader.failure("ended while the run went on"))
+                raise ProcessError(reader.failure("exited before the run finished"))
         for task in self._tasks:
             if task.done():
                 task.result()

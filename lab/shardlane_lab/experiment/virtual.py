@@ -48,7 +48,7 @@ from shardlane_lab.experiment.readers import (
     produce,
 )
 from shardlane_lab.experiment.record import ConsumerRecord, Sample
-from shardlane_lab.experiment.retries import SdkClient
+from shardlane_lab.experiment.retries import RETRY_CALIBRATIONS, SdkClient
 from shardlane_lab.experiment.run import Course, play_events, shipped_consumer
 from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.limits import Caller, Delays
@@ -132,10 +132,13 @@ class SimulatedRun(Course):
         experiment: Experiment,
         progress: Progress,
         journal: Callable[[Sample], object] | None = None,
+        *,
+        calibration: str = "H0",
     ) -> None:
         seed = experiment.service.seed
         super().__init__(experiment, progress, journal, f"{experiment.name}-{seed}")
         self.stream = "order-events"
+        self._calibration = calibration
         self.named = [shipped_consumer(label, each.kind) for label, each in experiment.labels()]
         self._measured = experiment.service.delays == "measured"
         self._model = Kinesis(
@@ -263,7 +266,9 @@ class SimulatedRun(Course):
         return Caller.API if arn is None and standard > 1 else Caller.EVENT_SOURCE_MAPPING
 
     def _sdk(self, purpose: str) -> SdkClient:
-        return SdkClient(self._client, self._random(purpose).random)
+        return SdkClient(
+            self._client, self._random(purpose).random, RETRY_CALIBRATIONS[self._calibration]
+        )
 
     def _random(self, purpose: str) -> Random:
         """A generator of its own for each purpose, so that one more draw here changes nothing
@@ -278,6 +283,8 @@ class SimulatedRun(Course):
     def environment(self) -> Mapping[str, Any]:
         config = asdict(self.experiment.mapping.over(RECOMMENDED))
         return {
+            "model": "service",
+            "calibration": self._calibration,
             **super().environment(),
             "mappings": {each.label: config for each in self.named if each.mapping_uuid},
         }

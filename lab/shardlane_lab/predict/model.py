@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from shardlane_lab.aws.mapping import PollTiming
 from shardlane_lab.experiment.file import MAPPING_KINDS
 from shardlane_lab.experiment.record import Kind
-from shardlane_lab.experiment.retries import RetryingClient, RetryRules
+from shardlane_lab.experiment.retries import RETRY_CALIBRATIONS, RetryingClient, RetryRules
 from shardlane_lab.kinesis.limits import Delays, Limits, limiter
 
 Times = NDArray[np.float64]
@@ -53,6 +53,8 @@ class ShardLoad:
     pattern: Literal["steady", "poisson"] = "steady"
     producer: Literal["one-by-one", "many"] = "one-by-one"
     """``one-by-one``: a put starts when the one before it has ended, as in the published run."""
+    schedule_ms: tuple[float, ...] | None = None
+    """Ascending send times, for a load that follows neither pattern."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,7 +108,7 @@ class Parameters:
 H0 = Parameters(label="H0")
 """botocore's backoff as it is written."""
 
-H1 = replace(H0, label="H1", retries=RetryRules(backoff_factor=1.29))
+H1 = replace(H0, label="H1", retries=RETRY_CALIBRATIONS["H1"])
 """Backoff 1.29 times as long: found with Round 2 in view, and nothing in botocore explains it. A
 calibration, not a mechanism."""
 
@@ -128,6 +130,10 @@ class Reading:
     reader: Reader
     received_ms: Times
     done_ms: Times
+    batch: NDArray[np.int64]
+    """For each record, the size of the batch in which it was received."""
+    quota_lowest: int | None = None
+    """The fewest retry tokens that a boto3 poller had at any time."""
     answered_ms: Times = field(default_factory=_none)
     """GetRecords calls that the service answered …"""
     refused_ms: Times = field(default_factory=_none)
@@ -143,6 +149,10 @@ class Reading:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arrivals:
+    seq: NDArray[np.int64]
+    """The producer's number for each record."""
+    scheduled_ms: Times
+    sent_ms: Times
     written_ms: Times
     """Never goes back: this is the order of the stream."""
     arrival_ms: Times
@@ -194,6 +204,7 @@ def simulate_shard(
                 answered_ms=np.array(log.answered_ms),
                 refused_ms=np.array(log.refused_ms),
                 surfaced_ms=np.array(log.surfaced_ms),
+                quota_lowest=log.quota_lowest,
             )
         readings.append(reading)
     return ShardRun(load=load, arrivals=came, readings=tuple(readings))
@@ -207,28 +218,33 @@ def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arri
     process over the same time."""
     count = round(load.rate_per_s * load.seconds)
     scheduled_ms = np.arange(count, dtype=np.float64) * 1000.0 / load.rate_per_s
-    if load.pattern == "poisson":
+    if load.schedule_ms is not None:
+        count, scheduled_ms = len(load.schedule_ms), np.array(load.schedule_ms)
+    elif load.pattern == "poisson":
         count = rng.poisson(load.rate_per_s * load.seconds)
         scheduled_ms = np.sort(rng.random(count) * load.seconds * 1000.0)
     put_ms = np.full(count, float(delays.put_base_ms))
     if delays.put_median_ms:
         put_ms += rng.lognormal(math.log(delays.put_median_ms), delays.put_sigma, count)
-    sent_ms, keys = scheduled_ms, np.arange(count) % load.keys
+    sent_ms, seq = scheduled_ms, np.arange(count)
     if load.producer == "one-by-one":  # late where the puts before took longer than the schedule
         before_ms = np.concatenate(([0.0], np.cumsum(put_ms)[:-1])) if count else put_ms
         sent_ms = np.maximum.accumulate(scheduled_ms - before_ms) + before_ms
     written_ms = sent_ms + put_ms
     if load.producer == "many":
-        order = np.argsort(written_ms, kind="stable")
-        keys, written_ms = keys[order], written_ms[order]
+        seq = np.argsort(written_ms, kind="stable")
+        written_ms = written_ms[seq]
     visible_ms = written_ms + delays.visibility_base_ms
     if delays.visibility_mean_ms:
         visible_ms = visible_ms + rng.exponential(delays.visibility_mean_ms, count)
     return Arrivals(
+        seq=seq,
+        scheduled_ms=scheduled_ms[seq],
+        sent_ms=sent_ms[seq],
         written_ms=written_ms,
         arrival_ms=np.floor(written_ms),
         visible_ms=np.maximum.accumulate(visible_ms),
-        keys=keys,
+        keys=seq % load.keys,
     )
 
 
@@ -287,6 +303,7 @@ class _Log:
         self.answered_ms: list[float] = []
         self.refused_ms: list[float] = []
         self.surfaced_ms: list[float] = []
+        self.quota_lowest: int | None = None
 
     def answer(self, now_ms: float, received_ms: float) -> int:
         """How many records it has."""
@@ -364,6 +381,7 @@ def _loop_polls(
     reaches the service; half of its round trip comes before and half after."""
     delays, uniform = parameters.delays, random.random
     client = RetryingClient(parameters.retries, uniform)
+    log.quota_lowest = client.quota
     low_ms = delays.get_records_low_ms / 2.0
     spread_ms = delays.get_records_high_ms / 2.0 - low_ms
     while True:
@@ -377,6 +395,7 @@ def _loop_polls(
         else:
             log.refused_ms.append(at_ms)
             before_retry_ms = client.refused()
+            log.quota_lowest = min(log.quota_lowest, client.quota)
             if before_retry_ms is None:
                 log.surfaced_ms.append(back_ms)
             else:
@@ -416,8 +435,12 @@ def _mapping_polls(
 
 def records_per_batch(batch_size: int, record_bytes: int) -> int:
     """The batch size, or what 6 MB of event hold if that is less; at least 1."""
-    in_event = -(-record_bytes // 3) * 4 + ENVELOPE_BYTES
-    return max(1, min(batch_size, MAX_EVENT_BYTES // in_event))
+    return max(1, min(batch_size, MAX_EVENT_BYTES // event_bytes(record_bytes)))
+
+
+def event_bytes(record_bytes: int) -> int:
+    """The size of one record in a Lambda event, where its data is base64-encoded."""
+    return -(-record_bytes // 3) * 4 + ENVELOPE_BYTES
 
 
 def _invoked(
@@ -434,12 +457,14 @@ def _invoked(
     most = records_per_batch(reader.batch_size, load.record_bytes)
     count = len(ready_ms)
     received_ms, done_ms = np.empty(count), np.empty(count)
+    batch = np.empty(count, dtype=np.int64)
     invoked = [np.empty((0, 3))]
     for lane in _lanes(reader.parallelization, load, came, count, rng):
         made = _batches(ready_ms[lane].tolist(), reader, most, before_ms, parameters)
         first, at_ms, end_ms = made.T
         size = np.diff(first, append=len(lane)).astype(np.int64)
         received_ms[lane] = np.repeat(at_ms, size)
+        batch[lane] = np.repeat(size, size)
         turn = (np.arange(len(lane)) - np.repeat(first, size)) // reader.workers + 1
         done_ms[lane] = received_ms[lane] + turn * reader.handler_ms
         age_ms = at_ms - came.arrival_ms[lane[first.astype(np.int64)]]
@@ -450,6 +475,7 @@ def _invoked(
         reader=reader,
         received_ms=received_ms,
         done_ms=done_ms,
+        batch=batch,
         invoked_ms=together[:, 0],
         iterator_age_ms=together[:, 1],
         duration_ms=together[:, 2],
@@ -473,7 +499,10 @@ def _looped(
             for position, at_ms in zip(lane.tolist(), ready_ms[lane].tolist(), strict=True):
                 free_ms = max(at_ms, free_ms) + reader.handler_ms
                 done_ms[position] = free_ms
-    return Reading(reader=reader, received_ms=ready_ms, done_ms=done_ms)
+    _, size = np.unique(ready_ms, return_counts=True)
+    return Reading(
+        reader=reader, received_ms=ready_ms, done_ms=done_ms, batch=np.repeat(size, size)
+    )
 
 
 def _lanes(

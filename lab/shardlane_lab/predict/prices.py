@@ -4,18 +4,19 @@ guessed: what is not in the table stays unknown."""
 from __future__ import annotations
 
 import math
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import date
 from importlib.resources import files
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, model_validator
 
-from shardlane_lab.errors import LabError
+from shardlane_cli.files import read_toml
+from shardlane_lab.compat import current_price_name
 from shardlane_lab.experiment.file import FAN_OUT_KINDS, MAPPING_KINDS, Experiment
+from shardlane_lab.experiment.schema import validated
 
 ITEMS = {
     "shard_hour": ("shard-hours", "h", 1),
@@ -30,10 +31,23 @@ ITEMS = {
     "advantage_out_per_gb": ("data out, at least 25 MiB/s", "GB", 1),
     "lambda_requests_per_million": ("Lambda requests", "requests", 1e6),
     "lambda_gb_second": ("Lambda duration", "GB-s", 1),
+    "lambda_arm64_gb_second": ("Lambda duration, arm64", "GB-s", 1),
+    "extended_retention_shard_hour": ("extended retention", "shard-hours", 1),
+    "long_term_retention_per_gb_month": ("long-term retention", "GB-months", 1),
+    "on_demand_retention_per_gb_month": ("on-demand retention", "GB-months", 1),
+    "advantage_retention_per_gb_month": ("Advantage retention", "GB-months", 1),
     "queue_requests_per_million": ("queue requests", "requests", 1e6),
 }
 """By the name of its price, all in USD: what is billed, its unit, and how many the price is for."""
 GB, PUT_UNIT_BYTES = 1024.0**3, 25 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Price:
+    usd: float
+    as_of: str
+    """The ISO date of the price list, or empty."""
+    source: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +57,9 @@ class CostItem:
     unit: str
     usd: float | None
     """None: its price is not in the table."""
+    per: float
+    """The number of units that the price applies to."""
+    price: Price | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,61 +76,70 @@ class Cost:
         return [item.name for item in self.items if item.usd is None]
 
     def __str__(self) -> str:
-        return f"${self.known_usd:,.2f}{' and what has no known price' if self.unknown else ''}"
+        return f"${self.known_usd:,.2f}{' plus unpriced items' if self.unknown else ''}"
 
 
 def _known(name: str) -> str:
+    name = current_price_name(name)
     if name not in ITEMS:
-        raise ValueError(f"no price is called so; allowed: {', '.join(ITEMS)}")
+        raise ValueError(f"unknown price name; valid names are {', '.join(ITEMS)}")
     return name
 
 
-class RegionPrices(BaseModel):
-    model_config = ConfigDict(extra="forbid")
+_Source = Annotated[str, BeforeValidator(str)]
 
+
+class _Entry(BaseModel, extra="forbid"):
+    """One price in a file: a number, or a table that overrides the Region's date and source."""
+
+    usd: float = Field(ge=0, strict=True, allow_inf_nan=False)
     as_of: date | None = None
-    source: str = "not said"
-    prices: dict[Annotated[str, AfterValidator(_known)], Annotated[float, Field(ge=0, strict=True)]]
+    source: _Source | None = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_number(cls, value: Any) -> Any:
+        return value if isinstance(value, dict) else {"usd": value}
+
+
+class RegionPrices(BaseModel):
+    as_of: date | None = None
+    source: _Source = "source not specified"
+    prices: dict[Annotated[str, AfterValidator(_known)], _Entry]
 
     def __str__(self) -> str:
-        return f"list prices of {self.as_of}" if self.as_of else self.source
+        return f"list prices as of {self.as_of}" if self.as_of else self.source
+
+    def item(self, price_name: str, quantity: float) -> CostItem:
+        name, unit, per = ITEMS[price_name]
+        entry = self.prices.get(price_name)
+        if entry is None:
+            return CostItem(name, quantity, unit, None, per, None)
+        price = Price(entry.usd, str(entry.as_of or self.as_of or ""), entry.source or self.source)
+        return CostItem(name, quantity, unit, quantity / per * entry.usd, per, price)
 
     def cost(self, quantities: Mapping[str, float]) -> Cost:
-        """``quantities``: by the names of their prices."""
-        items = []
-        for price, quantity in quantities.items():
-            name, unit, per = ITEMS[price]
-            usd = self.prices.get(price)
-            items.append(
-                CostItem(name, quantity, unit, None if usd is None else quantity / per * usd)
-            )
-        return Cost(tuple(items))
+        """Prices ``quantities``, which are keyed by price name."""
+        return Cost(tuple(self.item(*each) for each in quantities.items()))
 
 
-_table = TypeAdapter(dict[str, RegionPrices])
+class _PriceTable(BaseModel):
+    regions: dict[str, RegionPrices]
 
 
 def read_prices(region: str, path: Path | None = None) -> RegionPrices:
-    """Of the table that ships, or of a file. A region that is not in it has no known price. Raises
-    ``LabError`` naming the file, the entry and what is allowed."""
-    table = files("shardlane_lab.predict").joinpath("list_prices.toml") if path is None else path
-    try:
-        document = tomllib.loads(table.read_text(encoding="utf-8"))
-        regions: Mapping[str, RegionPrices] = _table.validate_python(document.get("regions"))
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(["regions", *map(str, first["loc"])])
-        raise LabError(f"{table}: {where}: {first['msg']}; found {first['input']!r}") from error
-    except ValueError as error:
-        raise LabError(f"{table}: not TOML: {error}") from error
-    missing = RegionPrices(source=f"no region {region!r} in the table", prices={})
+    """Reads a Region's prices from ``path`` or the built-in table. All prices of an unlisted Region
+    are unknown. Raises ``InputError`` for an invalid file."""
+    path = path or Path(str(files("shardlane_lab.predict") / "list_prices.toml"))
+    regions = validated(_PriceTable, read_toml(path), path).regions
+    missing = RegionPrices(source=f"the price table has no Region {region!r}", prices={})
     return regions.get(region, missing)
 
 
 def run_cost(experiment: Experiment, prices: RegionPrices) -> Cost:
     """Of a run on AWS, at most: with an invocation for each record. The deployed stacks themselves,
     logs and metrics come on top."""
-    records, shards = len(experiment.plan().planned()), experiment.shards
+    records, shards = experiment.record_count, experiment.shards
     record_bytes = max(100, experiment.load.record_bytes)
     kinds = [consumer.kind for _, consumer in experiment.labels()]
     pushed, functions = (

@@ -5,21 +5,22 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import groupby
 from statistics import median
+from typing import Any
 
-from shardlane_lab.experiment import file as experiment_file
-from shardlane_lab.experiment.file import Experiment
-from shardlane_lab.experiment.published import PublishedRound, published_round
+from shardlane_cli.terminal import counted
+from shardlane_lab.experiment.published import FAN_OUT_NOTE, PublishedRound, published_round
 from shardlane_lab.experiment.record import Kind
 from shardlane_lab.metric import distribution, percentile
 from shardlane_lab.predict.model import (
     CALIBRATIONS,
     Reader,
-    ShardLoad,
     ShardRun,
     simulate_shard,
 )
+from shardlane_lab.predict.seeds import MapSeeds, round_inputs
 
 STATISTICS = {"p50": "p50", "p90": "p90", "p99": "p99", "max": "maximum"}
 """As published, and as ``Distribution`` has them."""
@@ -35,11 +36,11 @@ SURFACED_FACTOR = 2.0
 """Surfaced throttles of Round 2, all pollers together, with H1: within this factor."""
 
 NOT_GATED = (
-    "EFO maxima: one or two events in 3,000 records",
-    "Lambda standard p99 and max: about 30 records, made by a few hiccups",
-    "pollers under H0, and in Round 1: shown for comparison",
-    "one poller's surfaced throttles: on the edge where the retry quota drains",
-    "successes a minute: published up to 383, which no limit of 5 a second allows",
+    "Fan-out maximums depend on one or two records in 3,000.",
+    "The p99 and maximum of a standard mapping depend on a few delayed polls.",
+    "Pollers are checked only in round 2 with H1.",
+    "The throttling errors of a single poller depend on when its retry quota runs out.",
+    "The published 383 successful reads per minute exceed the limit of 5 per second.",
 )
 """What is shown but proves nothing either way."""
 
@@ -63,31 +64,31 @@ class Compared:
     """Between these the median has to be; None: shown, not gated."""
 
     @property
+    def ratio(self) -> float | None:
+        """The median divided by the published value, if a single nonzero value was published."""
+        low, high = self.published
+        return self.median / low if low and low == high else None
+
+    @property
     def holds(self) -> bool:
         return self.allowed is None or self.allowed[0] <= self.median <= self.allowed[1]
 
 
-def validate(seeds: int, on_progress: Callable[[float], None] = lambda _: None) -> list[Compared]:
+def validate(
+    seeds: int, on_progress: Callable[[float], None] = lambda _: None, map_seeds: MapSeeds = map
+) -> list[Compared]:
     """``on_progress`` is told the share that is done."""
     cells: list[Compared] = []
     pairs = [(name, calibration) for calibration in CALIBRATIONS for name in ("1", "2")]
     for done, (name, calibration) in enumerate(pairs):
-        load, readers = published_load(experiment_file.load(experiment_file.find(f"round-{name}")))
+        load, readers = round_inputs(name)
         runs = []
-        for seed in range(seeds):
-            runs.append(simulate_shard(load, readers, CALIBRATIONS[calibration], seed))
-            on_progress((done + (seed + 1) / seeds) / len(pairs))
+        simulate = partial(simulate_shard, load, readers, CALIBRATIONS[calibration])
+        for run in map_seeds(simulate, range(seeds)):
+            runs.append(run)
+            on_progress((done + len(runs) / seeds) / len(pairs))
         cells += _cells(name, calibration, readers, runs)
     return cells
-
-
-def published_load(experiment: Experiment) -> tuple[ShardLoad, list[Reader]]:
-    """A published round, as the model plays it."""
-    readers = [
-        Reader(label=label, kind=consumer.kind, interval_ms=consumer.interval_ms)
-        for label, consumer in experiment.labels()
-    ]
-    return ShardLoad(rate_per_s=experiment.load.rate_per_s, seconds=experiment.seconds), readers
 
 
 def _cells(
@@ -176,55 +177,59 @@ def _counts(
     yield "lambda-standard", "iterator age", ages, beside, None
 
 
-# --- what it says -----------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------
+
+_ROUNDS = {"1": "Round 1 (used for fitting)", "2": "Round 2 (predicted)"}
+_BACKOFFS = {"H0": "botocore's backoff", "H1": "1.29 times botocore's backoff, tuned on round 2"}
+_NAMES = {"surfaced": "throttling errors", "iterator age": "iterator age (ms)"} | {
+    name: f"{name} (ms)" for name in STATISTICS
+}
 
 
-def as_json(cells: Sequence[Compared], seeds: int) -> str:
+def as_json(cells: Sequence[Compared], seeds: int, scores: Sequence[Mapping[str, Any]]) -> str:
+    failed = [cell for cell in cells if not cell.holds]
     document = {
         "seeds": seeds,
-        "holds": all(cell.holds for cell in cells),
-        "cells": [asdict(cell) | {"holds": cell.holds} for cell in cells],
+        "holds": not failed,
+        "gated": sum(cell.allowed is not None for cell in cells),
+        "failed": [f"{each.round}/{each.calibration}/{each.label}/{each.name}" for each in failed],
+        "cells": [asdict(cell) | {"ratio": cell.ratio, "holds": cell.holds} for cell in cells],
+        "calibration": scores,
         "not_gated": NOT_GATED,
+        "note": FAN_OUT_NOTE,
     }
     return json.dumps(document, indent=2) + "\n"
 
 
 def as_text(cells: Sequence[Compared], seeds: int) -> str:
-    """For a terminal, 100 columns."""
-    lines = []
-    titles = {"1": "Round 1 (fitted to it)", "2": "Round 2 (predicted)"}
-    meanings = {
-        "H0": "backoff as botocore has it",
-        "H1": "backoff 1.29 times as long, found with Round 2 in view",
-    }
+    """For a terminal, 100 columns wide."""
+    lines = [f"Simulated values are medians of {counted(seeds, 'run')}.", FAN_OUT_NOTE, ""]
     for (round_, calibration), group in groupby(cells, lambda cell: (cell.round, cell.calibration)):
         lines += [
-            f"{titles[round_]}, {calibration}: {meanings[calibration]}; {seeds} seeds, in ms",
-            f"  {'':<20}{'':<14}{'published':>13}{'median':>11}{'5–95 %':>15}{'ratio':>7}  bound",
+            f"{_ROUNDS[round_]} with {calibration}: {_BACKOFFS[calibration]}",
+            f"{'published':>49}{'simulated':>10}{'p5–p95':>14}{'ratio':>7}  accepted range",
             *map(_row, group),
             "",
         ]
-    gated = [cell for cell in cells if cell.allowed]
-    missed = [
-        f"Round {cell.round} {cell.calibration} {cell.label} {cell.name}"
-        for cell in gated
+    lines += ["Why some rows are not checked:", *(f"  {each}" for each in NOT_GATED), ""]
+    checks = sum(cell.allowed is not None for cell in cells)
+    failed = [
+        f"  round {cell.round} {cell.calibration}: {cell.label} {_NAMES.get(cell.name, cell.name)}"
+        for cell in cells
         if not cell.holds
     ]
-    verdict = f"{len(missed)} of {len(gated)} bounds are missed: {', '.join(missed)}."
-    lines += ["Shown, not gated:", *(f"  {each}" for each in NOT_GATED), ""]
-    lines.append(verdict if missed else f"All {len(gated)} bounds hold.")
-    return "\n".join(lines) + "\n"
+    verdict = (
+        f"{len(failed)} of {checks} checks failed:" if failed else f"All {checks} checks passed."
+    )
+    return "\n".join([*lines, verdict, *failed, ""])
 
 
 def _row(cell: Compared) -> str:
-    ratio = bound = ""
-    if cell.published[0] == cell.published[1]:
-        ratio = f"{cell.median / cell.published[0]:.2f}" if cell.published[0] else ""
-    if cell.allowed:
-        bound = f"{_range(cell.allowed)} {'ok' if cell.holds else 'MISSED'}"
+    ratio = "" if cell.ratio is None else f"{cell.ratio:.2f}"
+    accepted = f"{_range(cell.allowed)} {'ok' if cell.holds else 'FAIL'}" if cell.allowed else ""
     return (
-        f"  {cell.label:<20}{cell.name:<14}{_range(cell.published):>13}{cell.median:>11,.0f}"
-        f"{_range((cell.low, cell.high)):>15}{ratio:>7}  {bound}"
+        f"  {cell.label:<20}{_NAMES.get(cell.name, cell.name):<17}{_range(cell.published):>10}"
+        f"{cell.median:>10,.0f}{_range((cell.low, cell.high)):>14}{ratio:>7}  {accepted}"
     ).rstrip()
 
 

@@ -1,7 +1,7 @@
 """The latency report: run folders in; text, Markdown, JSON or one HTML page out.
 
 ``figures`` computes everything once; ``text``, ``as_json`` and ``page`` each write it down. A
-folder may hold a poison comparison instead of a run; it comes first.
+folder may hold a poison comparison instead of a run; it comes last.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ def read_figures(folders: Sequence[Path]) -> tuple[list[RunFigures], PoisonFigur
     two comparisons and for no folder at all. A run that was stopped is no error.
     """
     if not folders:
-        raise ValueError("no run folder given; a report needs at least one")
+        raise ValueError("a report requires at least one run folder")
     comparisons = [folder for folder in folders if holds_poison(folder)]
     if len(comparisons) > 1:
         named = ", ".join(map(str, comparisons))
-        raise ValueError(f"{named} hold a poison comparison each; a report shows one")
+        raise ValueError(f"a report can include only one poison comparison, got {named}")
     poison = read_poison(comparisons[0]) if comparisons else None
     return [figures(read_run(each)) for each in folders if each not in comparisons], poison
 

@@ -7,29 +7,34 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from typing import Any
 
+from shardlane_lab.report.compat import add_first_report_fields
 from shardlane_lab.report.figures import RunFigures
 from shardlane_lab.report.poison import PoisonFigures, poison_finding
-from shardlane_lab.report.words import delivery, finding, notes, short_names
+from shardlane_lab.report.words import delivery, fan_out_notes, finding, notes, short_names
 
 SCHEMA = 2
 """Raised when a name changes its meaning or goes; new names do not raise it."""
 
-ONLY_PLOTTED = {"samples", "looks", "dots", "poison_dots"}
+OMITTED = {"samples", "looks", "source", "dots", "poison_dots"}
 
 
-def json_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = None) -> str:
+def json_report(
+    runs: Sequence[RunFigures], poison: PoisonFigures | None = None, *, schema: int = SCHEMA
+) -> str:
     names = short_names([run.record for run in runs])
     document = {
-        "schema": SCHEMA,
+        "schema": schema,
         "poison": poison and {"finding": poison_finding(poison), **_plain(poison)},
         "finding": finding(runs),
         "delivery": delivery(runs),
+        "notes": fan_out_notes(runs),
         "runs": [
             {"name": name, "notes": notes(run), **_plain(run)}
             for name, run in zip(names, runs, strict=True)
         ],
     }
-    return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
+    add_first_report_fields(document, runs)
+    return json.dumps(_plain(document), indent=2) + "\n"
 
 
 def _plain(value: Any) -> Any:
@@ -37,7 +42,7 @@ def _plain(value: Any) -> Any:
     noise."""
     if is_dataclass(value):
         names = (field.name for field in fields(value))
-        return {name: _plain(getattr(value, name)) for name in names if name not in ONLY_PLOTTED}
+        return {name: _plain(getattr(value, name)) for name in names if name not in OMITTED}
     if isinstance(value, Mapping):
         return {str(name): _plain(each) for name, each in value.items()}
     if isinstance(value, list | tuple):

@@ -31,6 +31,7 @@ class Figure:
     published: float | None = None
     ratio: float | None = None
     """Run over published; None where the two cannot be compared."""
+    comparable: bool = True
 
 
 Statistics = Mapping[str, Figure]
@@ -114,6 +115,7 @@ class RunFigures:
     samples: Mapping[str, Sequence[Sample]]
     """First deliveries by label, in the order of receipt, for plots."""
     looks: Mapping[str, Sequence[Gauge]]
+    source: Run
 
     def count(self, kind: Kind) -> int:
         return sum(consumer.kind == kind for consumer in self.consumers)
@@ -129,7 +131,7 @@ def figures(run: Run) -> RunFigures:
         deliveries[sample.label].append(sample)
     samples = {each.label: first_deliveries(deliveries[each.label]) for each in record.consumers}
     looks = _looks(run)
-    whole_minutes = int(_lasted_s(run) // 60)
+    whole_minutes = int(lasted_s(run) // 60)
     return RunFigures(
         record=record,
         published=round_,
@@ -147,6 +149,7 @@ def figures(run: Run) -> RunFigures:
         strangers={label: len(each) for label, each in deliveries.items() if label not in samples},
         samples=samples,
         looks=looks,
+        source=run,
     )
 
 
@@ -160,7 +163,7 @@ def beside(
     """``comparable`` is False for counts of a run that did not last as long as the published."""
     known = value is not None and published and comparable
     ratio = value / published if known else None  # type: ignore[operator]
-    return Figure(value, None if value is None else basis, published, ratio)
+    return Figure(value, None if value is None else basis, published, ratio, comparable)
 
 
 def basis_of(record: RunRecord, *, drawn: bool = False) -> Basis:
@@ -302,7 +305,7 @@ def _sending(
 # --- CloudWatch's figures ---------------------------------------------------------------------
 
 
-def _lasted_s(run: Run) -> float:
+def lasted_s(run: Run) -> float:
     """A run that was stopped lasted until its last sample."""
     seconds = run.record.seconds
     return seconds if run.record.complete else min(seconds, _last_receipt_s(run))
@@ -313,25 +316,29 @@ def _last_receipt_s(run: Run) -> float:
     return max((each.recv_ms - start_ms for each in run.samples), default=0.0) / 1000
 
 
+def minute_scale(run: Run) -> float:
+    """The factor that scales the counts of a run shorter than a minute to one minute."""
+    # Consumers keep reading after the last send, and the first minute includes those reads.
+    read_s = max(lasted_s(run), _last_receipt_s(run))
+    return 60 / read_s if 0 < read_s < 60 else 1.0
+
+
 def _minutes(run: Run, published: PublishedRound, whole: int) -> Iterable[MinuteFigures]:
     """Names and dimensions are CloudWatch's."""
     record = run.record
     stream = dimensions(StreamName=record.stream)
     count = max(whole, 1 + max(row.minute for row in run.statistics))
-    # Consumers read on after the last send, and those reads are in the first minute's counts.
-    read_s = max(_lasted_s(run), _last_receipt_s(run))
-    scale = 1.0 if whole or not 0 < read_s < 60 else 60 / read_s
     for name, metric in (
         (THROTTLED, "ReadProvisionedThroughputExceeded"),
         ("Successful GetRecords", "GetRecords.Success"),
     ):
-        rows = _by_minute(run, metric, stream)
+        rows = by_minute(run, metric, stream)
         values = [rows[minute].sum if minute in rows else 0.0 for minute in range(count)]
         other = published.per_minute.get(f"{metric}_sum")
-        yield _over_minutes(name, values, whole, basis_of(record), other, scale)
+        yield _over_minutes(name, values, whole, basis_of(record), other, minute_scale(run))
     for consumer in record.consumers:
         if consumer.function:
-            rows = _by_minute(run, "IteratorAge", dimensions(FunctionName=consumer.function))
+            rows = by_minute(run, "IteratorAge", dimensions(FunctionName=consumer.function))
             ages = [rows[minute].average if minute in rows else None for minute in range(count)]
             kind = consumer.kind
             short = kind.removeprefix("lambda-")
@@ -341,7 +348,7 @@ def _minutes(run: Run, published: PublishedRound, whole: int) -> Iterable[Minute
             yield _over_minutes(name, ages, whole, basis, other, 1.0)
 
 
-def _by_minute(run: Run, name: str, where: Dimensions) -> dict[int, MinuteStatistic]:
+def by_minute(run: Run, name: str, where: Dimensions) -> dict[int, MinuteStatistic]:
     rows = (row for row in run.statistics if row.name == name and row.dimensions == where)
     return {row.minute: row for row in rows}
 
@@ -369,9 +376,9 @@ def _subscriptions(run: Run, published: PublishedRound) -> Iterable[Subscription
         if consumer.efo_consumer is None:
             continue
         where = dimensions(StreamName=run.record.stream, ConsumerName=consumer.efo_consumer)
-        successes = _by_minute(run, "SubscribeToShard.Success", where)
-        refusals = _by_minute(run, "SubscribeToShard.RateExceeded", where)
-        behind = _by_minute(run, "SubscribeToShardEvent.MillisBehindLatest", where)
+        successes = by_minute(run, "SubscribeToShard.Success", where)
+        refusals = by_minute(run, "SubscribeToShard.RateExceeded", where)
+        behind = by_minute(run, "SubscribeToShardEvent.MillisBehindLatest", where)
         yield SubscriptionFigures(
             label=consumer.label,
             successes={minute: row.sum for minute, row in successes.items() if row.sum},

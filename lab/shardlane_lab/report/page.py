@@ -41,10 +41,11 @@ from shardlane_lab.report.poison import (
 from shardlane_lab.report.poison_plots import poison_plot
 from shardlane_lab.report.tables import all_tables
 from shardlane_lab.report.words import (
-    MEANINGS,
+    MARK_NOTE,
     count_text,
     delivery,
     duration_text,
+    fan_out_notes,
     finding,
     ms_text,
     notes,
@@ -76,15 +77,16 @@ def template(name: str) -> Callable[..., str]:
 
 
 def page_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = None) -> str:
-    """A poison comparison comes first."""
     names = short_names([run.record for run in runs])
     return template("page.html")(
-        title=", ".join([*(["one poison record"] if poison else []), *names]),
+        title=", ".join([*names, *(["one bad record"] if poison else [])]),
         titles=[run_title(name, run.record) for name, run in zip(names, runs, strict=True)],
         finding=finding(runs),
         delivery=delivery(runs),
+        fan_out_note="".join(fan_out_notes(runs)),
+        published=any(run.published for run in runs),
         tables=all_tables(runs),
-        meanings=MEANINGS,
+        mark_note=MARK_NOTE,
         notes=[notes(run) for run in runs],
         strokes={label: each for run in runs for label, each in _strokes(run).items()},
         plots=_plots(runs),
@@ -176,20 +178,20 @@ def _reads(run: RunFigures, runs: Sequence[RunFigures], name: str) -> Iterable[P
         top = max(value or 0 for each in alike for value in (*each.values, *(each.published or ())))
         colour = KINDS["boto3-get-records"] if shown.name == THROTTLED else MUTED
         drawn = minute_plot(shown, run.whole_minutes, top, colour, f"{name}-{place}")
-        yield Panel(shown.name, f"mean {ms_text(shown.mean.value)} a minute", drawn)
+        yield Panel(shown.name, f"mean {ms_text(shown.mean.value)} per minute", drawn)
 
 
 def _gauges(run: RunFigures, name: str) -> Iterable[Panel]:
     for place, (label, looks) in enumerate(run.looks.items()):
         stroke, seconds = _strokes(run)[label], run.record.seconds
         for what, write, values in (
-            ("channel", lambda value, _: f"{value:g}", [each.channel_depth for each in looks]),
+            ("queued", lambda value, _: f"{value:g}", [each.channel_depth for each in looks]),
             ("lag", latency_text, [each.lag_ms for each in looks]),
         ):
             at_s = [(each.at_ms - run.record.started_ms) / 1000 for each in looks]
             points = list(zip(at_s, values, strict=True))
             most = duration_text(max(values)) if what == "lag" else count_text(max(values))
-            says = f"{what}, at most {most}"
+            says = f"max {what}: {most}"
             named = f"{name}-{what}-{place}"
             drawn = gauge_plot(points, stroke.colour, seconds, write, named, f"{label}: {says}")
             yield Panel(label, says, drawn, stroke)

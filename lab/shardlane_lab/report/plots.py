@@ -245,7 +245,7 @@ def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> 
         published = run.published.arrival_to_receive.get(label, {}) if run.published else {}
         marks = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
         _rings(axes, [(published[p], marks[p]) for p in marks if p in published], stroke.colour)
-    return svg(figure, name, f"Distribution of arrival to receive: {'; '.join(said)}")
+    return svg(figure, name, f"Latency distribution: {'; '.join(said)}")
 
 
 def curve(ordered: Sequence[float]) -> list[tuple[float, float]]:
@@ -268,7 +268,7 @@ def time_plot(
     log_axis(axes, "y", span)
     shown = [(at_s / unit_s, ms) for at_s, ms in thinned(dots)]
     draw_dots(axes, shown, colour, 2.2 if len(shown) > 1_000 else 3.6)
-    return svg(figure, name, "Latency of each record, by when it arrived")
+    return svg(figure, name, "Latency of each record by arrival time")
 
 
 def thinned(dots: Sequence[Dot]) -> list[Dot]:
@@ -289,10 +289,10 @@ def batch_plot(
     figure, axes = blank(PANEL)
     axes.bar(list(shares), [100 * each for each in shares.values()], 0.7, color=colour.stand_in)
     _rings(axes, [(size, 100 * share) for size, share in published.items()], INK)
-    axes.set(xlim=(0.3, max(*shares, 6) + 0.7), ylim=(0, 105), xlabel="records in the batch")
+    axes.set(xlim=(0.3, max(*shares, 6) + 0.7), ylim=(0, 105), xlabel="batch size")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True, nbins=9))
     axes.yaxis.set_major_formatter(FuncFormatter(lambda percent, _: f"{percent:g} %"))
-    return svg(figure, name, "Share of the records by batch size")
+    return svg(figure, name, "Percentage of records by batch size")
 
 
 @styled()

@@ -9,8 +9,10 @@ from shardlane_lab.experiment.file import MAPPING_KINDS
 from shardlane_lab.metric import Distribution
 from shardlane_lab.report.figures import STATISTICS, Basis, Figure, RunFigures, Statistics
 from shardlane_lab.report.words import (
+    MARK,
     NOTHING,
     count_text,
+    fan_out_notes,
     ms_text,
     run_caption,
     run_title,
@@ -26,6 +28,10 @@ class Cell:
     ratio: float | None = None
     telling: bool = True
     """False where the ratio rests on one or two events."""
+
+    @property
+    def mark(self) -> str:
+        return MARK if self.basis == "calibrated" else ""
 
 
 Row = Sequence[Cell]
@@ -49,9 +55,8 @@ class Table:
     note: str = ""
 
     @property
-    def bases(self) -> set[Basis]:
-        cells = (cell for group in self.groups for row in group.rows for cell in row)
-        return {cell.basis for cell in cells if cell.basis}
+    def has_marks(self) -> bool:
+        return any(cell.mark for group in self.groups for row in group.rows for cell in row)
 
 
 def cells(*values: str | Cell) -> Row:
@@ -66,7 +71,7 @@ def compared(figure: Figure | None, write: Callable[[float | None], str] = ms_te
 
 
 def all_tables(runs: Sequence[RunFigures]) -> dict[str, Table]:
-    """By name, in reading order; those that would be empty are left out."""
+    """By name, in reading order; empty tables other than the results are omitted."""
     tables = [
         results_table(runs),
         _differences(runs),
@@ -76,14 +81,14 @@ def all_tables(runs: Sequence[RunFigures]) -> dict[str, Table]:
         _gauges(runs),
         _subscriptions(runs),
     ]
-    return {table.name: table for table in tables if table.groups}
+    return {table.name: table for table in tables if table.groups or table.name == "results"}
 
 
 def results_table(runs: Sequence[RunFigures]) -> Table:
     return Table(
         name="results",
-        title="Arrival to receive, in ms",
-        columns=("consumer", *STATISTICS, "n", "missing", "twice", "surfaced"),
+        title="Latency from arrival to receipt (ms)",
+        columns=("consumer", *STATISTICS, "records", "missing", "duplicates", "throttled"),
         groups=_groups(
             runs,
             lambda run: [
@@ -98,10 +103,14 @@ def results_table(runs: Sequence[RunFigures]) -> Table:
                 for each in run.consumers
             ],
         ),
-        note="Percentiles are exact (nearest rank) over n records. twice: delivered again. "
-        "surfaced: throttling errors that got past the SDK's retries. A maximum rests on one or "
-        "two events; its ratio says little. Counts have a ratio only to a run of the same length.",
+        note="Throttled calls are counted only if they still failed after the SDK's retries. The "
+        "minimum and maximum vary widely between runs. Counts have a ratio only if the run was as "
+        "long as the published one.",
     )
+
+
+def _with_fan_out_note(runs: Sequence[RunFigures], note: str) -> str:
+    return " ".join([note, *fan_out_notes([run for run in runs if run.published])])
 
 
 def _groups(
@@ -121,17 +130,23 @@ def _statistics(statistics: Statistics) -> Iterable[Cell]:
 
 
 def _differences(runs: Sequence[RunFigures]) -> Table:
-    """Medians of all consumers of a kind, run beside run."""
+    """Compares medians by consumer kind. The runs are rows if that makes the table narrower."""
     names = short_names([run.record for run in runs])
     kinds = dict.fromkeys(kind for run in runs for kind in run.by_kind) if len(runs) > 1 else ()
-    rows = [[Cell(kind), *_medians([run.by_kind.get(kind) for run in runs])] for kind in kinds]
+    medians = [list(_medians([run.by_kind.get(kind) for run in runs])) for kind in kinds]
+    if kinds and len("".join(names)) > len("".join(kinds)):
+        columns = ("run", *kinds)
+        rows = [cells(*row) for row in zip(names, *medians, strict=True)]
+    else:
+        columns = ("consumer kind", *names)
+        rows = [cells(kind, *row) for kind, row in zip(kinds, medians, strict=True)]
     return Table(
         name="differences",
-        title="Median arrival to receive, run beside run, in ms",
-        columns=("consumers", *names),
+        title="Median latency by run (ms)",
+        columns=columns,
         groups=[Group("", "", rows)] if rows else [],
-        note="All consumers of a kind together, with the ratio to the first run. ≈: the 95 % "
-        "intervals of the two medians overlap, so that many records cannot tell them apart.",
+        note="Consumers of the same kind are pooled, and ratios are relative to the first run. "
+        "≈ marks a median whose 95% confidence interval overlaps that of the first run.",
     )
 
 
@@ -141,9 +156,8 @@ def _medians(found: Sequence[Distribution | None]) -> Iterable[Cell]:
         if each is None or first is None or not place:
             yield Cell(ms_text(each.p50 if each else None))
             continue
-        (low, high), (least, most) = each.p50_interval, first.p50_interval
-        alike = low <= most and least <= high
-        ratio = None if alike else each.p50 / first.p50
+        alike = each.median_overlaps(first)
+        ratio = None if alike or not first.p50 else each.p50 / first.p50
         yield Cell(ms_text(each.p50) + " ≈" * alike, ratio=ratio)
 
 
@@ -159,10 +173,12 @@ def _sends(runs: Sequence[RunFigures]) -> Table:
 
     return Table(
         name="sends",
-        title="From the producer, in ms",
-        columns=("way", *STATISTICS, "first record"),
+        title="Latency from the producer (ms)",
+        columns=("path", *STATISTICS, "first record"),
         groups=_groups(runs, rows),
-        note="The first record pays for connections and cold caches; it is in no percentile here.",
+        note=_with_fan_out_note(
+            runs, "Percentiles exclude the first record, which includes connection setup."
+        ),
     )
 
 
@@ -176,8 +192,8 @@ def _batches(runs: Sequence[RunFigures]) -> Table:
 
     return Table(
         name="batches",
-        title="Batch sizes of the functions",
-        columns=("function", "most frequent", "% of the records", "largest"),
+        title="Lambda batch sizes",
+        columns=("function", "most common size", "% of records", "largest size"),
         groups=_groups(runs, rows),
     )
 
@@ -185,7 +201,7 @@ def _batches(runs: Sequence[RunFigures]) -> Table:
 def _minutes(runs: Sequence[RunFigures]) -> Table:
     def rows(run: RunFigures) -> Iterable[Row]:
         for each in run.minutes:
-            known = [value for value in each.values[: run.whole_minutes or 1] if value is not None]
+            known = [value for value in each.values[: run.whole_minutes] if value is not None]
             between = _range(min(known), max(known)) if known else NOTHING
             other = _range(*each.published) if each.published else NOTHING
             mean = Cell(ms_text(each.mean.value), each.mean.basis, "", each.mean.ratio)
@@ -193,11 +209,14 @@ def _minutes(runs: Sequence[RunFigures]) -> Table:
 
     return Table(
         name="minutes",
-        title="Reads, throttles and iterator ages, by minute",
-        columns=("figure", "mean", "lowest–highest", "published"),
+        title="Reads, throttles and iterator age per minute",
+        columns=("metric", "mean", "range", "published range"),
         groups=_groups(runs, rows),
-        note="Of whole minutes; a run under a minute has its mean counts scaled up to one. ×: our "
-        "mean over the middle of the published range.",
+        note=_with_fan_out_note(
+            runs,
+            "Only full minutes count. For a shorter run, mean counts are scaled to one minute. "
+            "Ratios compare the mean with the middle of the published range.",
+        ),
     )
 
 
@@ -208,8 +227,16 @@ def _range(low: float, high: float) -> str:
 def _gauges(runs: Sequence[RunFigures]) -> Table:
     return Table(
         name="gauges",
-        title="Channel depth, and lag in ms, of long-running consumers",
-        columns=("consumer", "depth max", "lag p50", "lag p99", "lag max", "unsettled", "aside"),
+        title="Worker backlog and lag (ms)",
+        columns=(
+            "consumer",
+            "max queued",
+            "lag p50",
+            "lag p99",
+            "lag max",
+            "max unsettled",
+            "max keys retrying",
+        ),
         groups=_groups(
             runs,
             lambda run: [
@@ -225,10 +252,8 @@ def _gauges(runs: Sequence[RunFigures]) -> Table:
                 for each in run.gauges
             ],
         ),
-        note="depth: deliveries read and not started. lag: the age of the oldest record that is "
-        "not settled, or how far the reader is behind if that is more. unsettled: records that the "
-        "checkpoint could not pass; aside: keys that waited for their next attempt; both the most "
-        "at once.",
+        note="Lag is the age of the oldest unsettled record, or how far the reader is behind the "
+        "stream if that is greater.",
     )
 
 
@@ -237,7 +262,7 @@ def _subscriptions(runs: Sequence[RunFigures]) -> Table:
     return Table(
         name="subscriptions",
         title="SubscribeToShard",
-        columns=("consumer", "successes", "in minutes", "refused", "behind, max ms"),
+        columns=("consumer", "successful calls", "during minutes", "throttled", "max lag (ms)"),
         groups=_groups(
             runs,
             lambda run: [
@@ -253,8 +278,8 @@ def _subscriptions(runs: Sequence[RunFigures]) -> Table:
         ),
         note=" ".join(
             [
-                "Consumers subscribe before the first record is sent, from which minutes count.",
-                *(f"Published successes: {each}." for each in sorted(published)),
+                "Calls made before the first record was sent are not counted.",
+                *(f"Successful calls in the published run: {each}." for each in sorted(published)),
             ]
         ),
     )

@@ -6,8 +6,9 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from shardlane_lab.experiment.published import FAN_OUT_NOTE
 from shardlane_lab.experiment.record import Kind, RunRecord
-from shardlane_lab.report.figures import THROTTLED, Basis, RunFigures
+from shardlane_lab.report.figures import THROTTLED, RunFigures, basis_of
 
 NOTHING = "–"
 """Stands where a run has no such figure."""
@@ -15,20 +16,18 @@ NOTHING = "–"
 FEW = 100
 """With fewer values than this, p99 is the maximum."""
 
-MEANINGS: dict[Basis, str] = {
-    "measured": "on AWS.",
-    "calibrated": "drawn from the published distribution; agreement with it proves nothing.",
-    "predicted": "out of the mechanism (polling, throttling, batching); agreement means something.",
-    "local": "without the published delays; what this software took, not to be compared with AWS.",
-}
-"""Their first letters mark the figures."""
+MARK = "†"
+MARK_NOTE = (
+    f"{MARK} Drawn from a distribution fitted to the published figures. Unmarked values result "
+    "from actual polling, throttling and batching."
+)
 
 _READERS: dict[Kind, str] = {
-    "lambda-efo": "Lambda on enhanced fan-out",
-    "boto3-efo": "boto3 on enhanced fan-out",
-    "shardlane-efo": "this library on enhanced fan-out",
-    "lambda-standard": "a standard Lambda mapping",
-    "shardlane-polling": "this library's poller",
+    "lambda-efo": "Lambda fan-out",
+    "boto3-efo": "boto3 fan-out",
+    "shardlane-efo": "shardlane fan-out",
+    "lambda-standard": "Lambda polling",
+    "shardlane-polling": "shardlane polling",
 }
 
 
@@ -82,14 +81,14 @@ def run_title(name: str, record: RunRecord) -> str:
 
 
 def run_caption(record: RunRecord) -> str:
-    """``local, delays measured · 600 s at 5 records/s · 3,000 records sent``."""
-    delays = record.environment.get("delays")
+    """``local · 600 s at 5 records/s · 3,000 records sent``."""
     parts = [
-        record.target if delays is None else f"{record.target}, delays {delays}",
+        record.target,
+        "no service delays" if record.environment.get("delays") == "none" else "",
         f"{count_text(record.seconds)} s at {count_text(record.rate_per_s)} records/s",
         f"{plural(record.sent, 'record')} sent",
-        f"beside published round {record.published_round}" if record.published_round else "",
-        "" if record.complete else "stopped early",
+        f"compared with published round {record.published_round}" if record.published_round else "",
+        "" if record.complete else "incomplete",
     ]
     return " · ".join(filter(None, parts))
 
@@ -98,7 +97,7 @@ def run_caption(record: RunRecord) -> str:
 
 
 def finding(runs: Sequence[RunFigures]) -> str:
-    """The fastest way of reading beside the slowest."""
+    """The one-line headline: the fastest consumer type compared with the slowest."""
     found = sorted(
         ((_reader(kind, run), each) for run in runs for kind, each in run.by_kind.items()),
         key=lambda pair: pair[1].p50,
@@ -106,39 +105,37 @@ def finding(runs: Sequence[RunFigures]) -> str:
     if not found:
         return "No consumer received a record."
     (fastest, least), (slowest, most) = found[0], found[-1]
-    first = (
-        f"{fastest[0].upper()}{fastest[1:]} received half of the records within "
-        f"{duration_text(least.p50)} and 99 % within {duration_text(least.p99)}"
-    )
-    if fastest == slowest:
-        return f"{first}."
-    return f"{first}; {slowest} took {duration_text(most.p50)} and {duration_text(most.p99)}."
+    low, high = duration_text(least.p50), duration_text(most.p50)
+    if fastest != slowest:
+        return f"Median latency: {low} with {fastest}, {high} with {slowest}"
+    return f"Median latency: {low if low == high else f'{low} to {high}'} with {fastest}"
 
 
 def _reader(kind: Kind, run: RunFigures) -> str:
-    if kind in _READERS:
-        return _READERS[kind]
-    pollers = run.count(kind)
-    return "one poller" if pollers == 1 else f"{pollers} pollers that share the shard's reads"
+    return _READERS.get(kind) or plural(run.count(kind), "boto3 poller")
 
 
 def delivery(runs: Sequence[RunFigures]) -> str:
-    """Whether every record came, and once."""
+    """States whether any record was missing or duplicated."""
     consumers = [consumer for run in runs for consumer in run.consumers]
-    missing = sum(each.missing.value or 0 for each in consumers)
-    duplicates = sum(each.duplicates.value or 0 for each in consumers)
-    if not missing and not duplicates:
-        return "Every consumer received every record once."
-    lacking = dict.fromkeys(each.label for each in consumers if each.missing.value)
-    repeating = dict.fromkeys(each.label for each in consumers if each.duplicates.value)
-    parts = [f"missing: {plural(missing, 'record')} ({', '.join(lacking)})"] if missing else []
-    if duplicates:
-        came = plural(duplicates, "delivery", "deliveries")
-        parts.append(f"delivered again: {came} ({', '.join(repeating)})")
-    return f"Not every record came once; {'; '.join(parts)}."
+    sentences = []
+    for title, counts in (
+        ("Missing records", [(each.label, each.missing.value or 0) for each in consumers]),
+        ("Duplicate deliveries", [(each.label, each.duplicates.value or 0) for each in consumers]),
+    ):
+        if total := sum(count for _, count in counts):
+            labels = dict.fromkeys(label for label, count in counts if count)
+            sentences.append(f"{title}: {count_text(total)} ({', '.join(labels)}).")
+    return " ".join(sentences) or "Every consumer received every record exactly once."
 
 
-# --- to know beside the figures ---------------------------------------------------------------
+# --- notes ------------------------------------------------------------------------------------
+
+
+def fan_out_notes(runs: Sequence[RunFigures]) -> list[str]:
+    """The note about the fan-out delay, if a run drew that delay from the published figures."""
+    bases = {each.latency["p50"].basis for run in runs for each in run.consumers}
+    return [FAN_OUT_NOTE] if "calibrated" in bases else []
 
 
 def notes(run: RunFigures) -> tuple[str, ...]:
@@ -147,60 +144,49 @@ def notes(run: RunFigures) -> tuple[str, ...]:
 
 def _about_the_run(run: RunFigures) -> Iterable[str]:
     record = run.record
-    clauses = record.environment.get("outside_measured_range", ())
-    if clauses and record.target != "aws":
-        yield (
-            "Outside the measured range, so an extrapolation of the published measurement: "
-            f"{'; '.join(clauses)}."
-        )
+    clauses = record.environment.get("outside_measured_range")
+    if clauses and isinstance(clauses, list | tuple) and record.target != "aws":
+        yield f"Extrapolated beyond the published measurement: {'; '.join(map(str, clauses))}."
+    if basis_of(record) == "local":
+        yield "Service delays were turned off, so the latencies are not comparable with AWS."
     if not record.complete:
-        yield (
-            "The run was stopped early or a part of it died; the figures are of what is there, and "
-            "records counted as missing may have been on their way."
-        )
+        yield "The run is incomplete. Records counted as missing may still have been in transit."
     silent = [each.label for each in run.consumers if not each.received.value]
     if silent:
-        yield f"No samples of {', '.join(silent)}: nothing was received or nothing was written."
+        yield f"No samples were recorded for {', '.join(silent)}."
     if not run.minutes:
-        yield "No metrics: reads, throttles, iterator ages and subscriptions are unknown."
+        yield "No metrics were recorded, so reads, iterator age and subscriptions are not shown."
     for label, samples in run.strangers.items():
-        yield f"{plural(samples, 'sample')} of {label!r} left out: no consumer of the run."
+        yield f"Ignored {plural(samples, 'sample')} from the unknown consumer {label!r}."
     if record.producer_failures:
-        yield f"{plural(record.producer_failures, 'record')} could not be sent and count nowhere."
+        failed = plural(record.producer_failures, "record")
+        yield f"The results exclude {failed} that the producer could not send."
     if record.resends:
         copies = max((each.sent_twice for each in run.consumers), default=0)
         yield (
-            f"The producer resent {plural(record.resends, 'record')} after a failure; "
-            f"{plural(copies, 'second copy', 'second copies')} reached the stream, which is no "
-            "duplicate delivery."
+            f"The producer resent {plural(record.resends, 'record')}, which added "
+            f"{plural(copies, 'extra copy', 'extra copies')} to the stream. Extra copies do not "
+            "count as duplicate deliveries."
         )
 
 
 def _about_figures(run: RunFigures) -> Iterable[str]:
     few = [each.label for each in run.consumers if 0 < (each.received.value or 0) < FEW]
     if few:
-        yield f"Fewer than {FEW} records, so p99 is the maximum: {', '.join(few)}."
+        yield f"With fewer than {FEW} records, p99 equals the maximum: {', '.join(few)}."
     ratios = [
         *(each.surfaced_throttles.ratio for each in run.consumers if each.surfaced_throttles),
         *(each.mean.ratio for each in run.minutes if each.name == THROTTLED),
     ]
     if run.record.target != "aws" and any(ratio and ratio > 1.5 for ratio in ratios):
         yield (
-            "More throttles than published, as expected: a limiter that grants exactly 5 reads a "
-            "second and botocore's own retries refuse and surface more than the published run "
-            "did. That run also counted up to 383 successful reads a minute, which no such "
-            "limiter can grant (about 305)."
+            "More throttling than in the published run is expected. The local Kinesis enforces 5 "
+            "reads per second (about 305 per minute), while the published run counted up to 383."
         )
     if run.record.target == "aws":
-        yield (
-            "Arrival to receive crosses two clocks, Kinesis' and the receiver's, and is off by "
-            "what they disagree."
-        )
+        yield "Latency includes any clock skew between Kinesis and the consumer."
     received = [each for samples in run.samples.values() for each in samples]
     differences = [each.arrival_to_receive_ms for each in received]
     smallest_ms = min([*differences, *(each.send_to_arrival_ms for each in received)], default=0)
     if smallest_ms < 0:
-        yield (
-            f"There are differences of times below zero, the smallest {ms_text(smallest_ms)} ms: "
-            "the clocks disagree by at least that much."
-        )
+        yield f"Some latencies are negative: the clock skew is at least {ms_text(-smallest_ms)} ms."

@@ -28,7 +28,7 @@ def test_alone_it_helps_and_a_slip_is_understood(capsys: pytest.CaptureFixture[s
 def test_an_unknown_experiment_lists_those_that_ship(capsys: pytest.CaptureFixture[str]) -> None:
     status, error = said(capsys, "run", "round-9", "--out", "unused")
     assert status == 2
-    assert "no experiment 'round-9': neither a file nor one of" in error
+    assert "'round-9' is neither a file nor a built-in experiment" in error
     assert "round-1, round-2" in error
 
 
@@ -142,7 +142,7 @@ def test_a_missing_node_is_named(
 def test_a_report_of_nothing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     status, error = said(capsys, "report", tmp_path)
     assert status == 2
-    assert f"{tmp_path} holds no run" in error
+    assert f"{tmp_path} is not a run folder" in error
 
 
 def test_a_folder_that_cannot_be_made_is_named(
@@ -152,4 +152,4 @@ def test_a_folder_that_cannot_be_made_is_named(
     out = tmp_path / "file" / "out"
     status, error = said(capsys, "run", "round-1", "--target", "simulated", "--out", out)
     assert status == 2
-    assert error == f"shardlane-lab: cannot keep the run in {out}: Not a directory\n"
+    assert error == f"shardlane-lab: cannot save the run to {out}: Not a directory\n"

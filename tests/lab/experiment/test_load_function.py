@@ -17,7 +17,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from shardlane import BadEvent
-from shardlane.load import LoadPlan, send
+from shardlane.measurement.load import LoadPlan, send
 from shardlane_lab.virtual_time import EPOCH_MS, run_virtual, wall_ms
 
 HANDLER = Path(__file__).parents[3] / "functions" / "load" / "handler.py"

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from shardlane import Record, SettingsError
-from shardlane.latency import load_payload_of
-from shardlane.load import POISON, LoadPlan, Planned, load_plan
+from shardlane.measurement.latency import load_payload_of
+from shardlane.measurement.load import POISON, LoadPlan, Planned, load_plan
 
 
 def plan(**values: Any) -> LoadPlan:

@@ -26,7 +26,7 @@ SETTLE_S = 20.0
 _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 _FLAGS = (
     "--headless",
-    "--no-sandbox",
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium's sandbox does not run as root
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",

@@ -25,7 +25,7 @@ from tests.lab.report.seeded_run import seeded_run
 
 GOLDEN = Path(__file__).with_name("report.html")
 """Without what is drawn. To write it anew after a wanted change, delete it and run this file."""
-VOID = {"meta", "link", "line", "path", "use", "rect"}
+VOID = {"meta", "link", "br", "line", "path", "use", "rect"}
 
 
 class Outline(HTMLParser):

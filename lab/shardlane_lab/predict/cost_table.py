@@ -1,0 +1,56 @@
+"""Monthly costs by number of consumers, as a Markdown table. Nothing is simulated."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from shardlane_cli.terminal import counted
+from shardlane_lab.markdown import escaped
+from shardlane_lab.predict.candidate import Candidate
+from shardlane_lab.predict.model import H0
+from shardlane_lab.predict.plan import candidates
+from shardlane_lab.predict.prices import RegionPrices
+from shardlane_lab.predict.question import Question
+from shardlane_lab.predict.sizing import size
+
+MAX_CONSUMERS = 20
+COLUMNS = {
+    "boto3, shared": "boto3-get-records provisioned",
+    "Lambda, shared": "lambda-standard provisioned",
+    "boto3, EFO": "boto3-efo provisioned",
+    "Lambda, EFO": "lambda-efo provisioned",
+    "Lambda, EFO, on-demand": "lambda-efo on-demand",
+}
+
+
+def cost_table(question: Question, prices: RegionPrices) -> str:
+    sizing = size(question)
+    verb = "exclude" if question.machine_usd is None else "include"
+    lines = [
+        f"USD per month in {escaped(f'{question.region} ({prices})')} for "
+        f"{question.rate_per_s:,.10g} records/s of {question.record_bytes:,} bytes on "
+        f"{counted(sizing.shards, 'shard')}, with {question.memory_mb} MB {question.architecture} "
+        f"functions. boto3 totals {verb} compute.",
+        "",
+        f"| consumers | {' | '.join(COLUMNS)} |",
+        "| ---: |" + " ---: |" * len(COLUMNS),
+    ]
+    for consumers in range(1, MAX_CONSUMERS + 1):
+        offered = candidates(replace(question, consumers=consumers), sizing, prices)
+        cells = {f"{each.groups[0].kind} {each.mode}": _cell(each) for each in offered}
+        lines.append(f"| {consumers} | {' | '.join(cells[each] for each in COLUMNS.values())} |")
+    note = "A dash means that a limit is exceeded. A total marked ? omits items without a price."
+    return "\n".join([*lines, "", note, ""])
+
+
+def _cell(candidate: Candidate) -> str:
+    """Assumes one invocation per record with fan-out, and otherwise one per shard and second."""
+    if candidate.blockers:
+        return "–"
+    (group,) = candidate.groups
+    records = candidate.question.rate_per_s
+    invocations = records if group.fans_out else min(records, candidate.sizing.shards)
+    concurrency = (invocations * H0.function_overhead_ms + records * group.handler_ms) / 1000
+    functions = group.count if group.is_mapping else 0
+    cost = candidate.cost_at(functions * invocations, functions * concurrency)
+    return f"{cost.known_usd:,.2f}{'?' if cost.unknown else ''}"
