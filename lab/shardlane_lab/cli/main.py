@@ -14,22 +14,22 @@ from typing import Any
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.terminal import Parser, exit_status
-from shardlane_lab.cli import experiments, poison, predictions, services
+from shardlane_lab.cli import dashboard, experiments, poison, predictions, services
 from shardlane_lab.errors import EXTRAS, LabError
 
 
 def parser() -> Parser:
     top = Parser(
         prog="shardlane-lab",
-        description="A local Kinesis with the service's limits, a local Lambda, and experiments "
-        "that measure how late each kind of Kinesis consumer is.",
+        description="Runs Kinesis and Lambda on your machine, with the service limits, and "
+        "compares the latency and cost of Kinesis consumers.",
     )
     shown = f"shardlane-lab {version('shardlane-lab')}"
     top.add_argument("--version", action="version", version=shown)
     commands: Any = top.add_subparsers(dest="command", metavar="COMMAND")
     for add in (
         *(experiments.add_demo, experiments.add_run, experiments.add_report),
-        *(services.add_dashboard, poison.add_poison, predictions.add_plan),
+        *(dashboard.add_dashboard, poison.add_poison, predictions.add_plan),
         *(predictions.add_validate, services.add_up, services.add_invoke, services.add_kinesis),
     ):
         add(commands)
@@ -55,8 +55,8 @@ def _execute(given: argparse.Namespace) -> int:
         if module not in EXTRAS:
             raise
         raise LabError(
-            f"`shardlane-lab {given.command}` needs {module}: "
-            f"pip install 'shardlane-lab[{EXTRAS[module]}]'"
+            f"`shardlane-lab {given.command}` requires {module}, which is not installed. "
+            f'In a clone of the repository, run: pip install . "./lab[{EXTRAS[module]}]"'
         ) from error
     except OSError as error:
         if error.filename is None:

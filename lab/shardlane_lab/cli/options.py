@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from shardlane_lab.aws.bundled_app import bundled_app, is_measurement_app
 from shardlane_lab.errors import AssemblyError, LabError
 
 if TYPE_CHECKING:
@@ -20,43 +21,43 @@ def positive_seconds(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds") from None
+        seconds = 0
     if not 0 < seconds <= 86_400:
-        raise argparse.ArgumentTypeError(f"{text} s is not above 0 and at most 86400")
+        raise argparse.ArgumentTypeError(
+            f"must be a number greater than 0 and at most 86,400, got {text!r}"
+        )
     return seconds
 
 
-def add_app(parser: argparse.ArgumentParser) -> None:
+def add_app(parser: argparse.ArgumentParser, default: str = "the current folder") -> None:
     """``--app`` and ``--assembly``: where the template comes from."""
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--app",
         type=Path,
-        default=Path(),
         metavar="DIR",
-        help="folder of the CDK app to synthesize, the one with cdk.json (default: this folder)",
+        help=f"folder that contains the CDK app's cdk.json (default: {default})",
     )
     source.add_argument(
         "--assembly",
         type=Path,
         metavar="DIR",
-        help="a cloud assembly that is there already (cdk.out), instead of synthesizing",
+        help="use an existing cloud assembly, such as cdk.out, instead of synthesizing",
     )
     parser.add_argument(
         "-c",
         "--context",
         type=_context,
         action="append",
-        default=[],
         metavar="KEY=VALUE",
-        help="context of the app, as `cdk synth -c` takes it, e.g. stage=prod",
+        help="CDK context value, such as stage=prod; can be repeated",
     )
 
 
 def _context(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not name or not equals:
-        raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")
+        raise argparse.ArgumentTypeError(f"must have the form KEY=VALUE, got {text!r}")
     return name, value
 
 
@@ -70,13 +71,23 @@ def template(given: argparse.Namespace, context: Mapping[str, object] | None = N
 
 def assembly_folder(given: argparse.Namespace, context: Mapping[str, object] | None = None) -> Path:
     """The cloud assembly that the options name, synthesized anew unless it was given."""
-    from shardlane_lab.aws.template import synthesize
+    from shardlane_lab.aws.assembly import synthesize
 
     if given.assembly is None:
-        return synthesize(given.app, ASSEMBLY, {**dict(given.context), **(context or {})})
+        app = given.app or _default_app(given)
+        return synthesize(app, ASSEMBLY, {**dict(given.context or ()), **(context or {})})
     if given.context:
-        raise LabError("--context is for synthesizing: it goes with --app, not with --assembly")
+        raise LabError("--context applies during synthesis; use --app instead of --assembly")
     folder: Path = given.assembly
     if not (folder / "manifest.json").is_file():
-        raise AssemblyError(f"{folder} is no cloud assembly: manifest.json is missing")
+        raise AssemblyError(f"{folder} is not a cloud assembly: manifest.json is missing")
     return folder
+
+
+def _default_app(given: argparse.Namespace) -> Path:
+    """The current folder, except that experiments fall back to the built-in measurement app."""
+    here = Path()
+    if given.command == "demo":
+        return here if is_measurement_app(here) else bundled_app()
+    is_experiment = given.command == "run" or (given.command == "dashboard" and given.run)
+    return bundled_app() if is_experiment and not (here / "cdk.json").is_file() else here

@@ -82,7 +82,7 @@ def _deployed(kind: Kind, template: Template) -> MappingSpec:
     source = "a registered stream consumer" if wanted == "efo" else "the stream"
     raise ExperimentError(
         f"{kind} requires an event source mapping on {source}, but the app has none; "
-        "experiments run on shardlane's measurement app, so omit --app and --assembly"
+        "to use the built-in app, run without --app in a folder that has no cdk.json"
     )
 
 

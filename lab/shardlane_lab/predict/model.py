@@ -23,7 +23,8 @@ from shardlane_lab.aws.mapping import PollTiming
 from shardlane_lab.experiment.file import MAPPING_KINDS
 from shardlane_lab.experiment.record import Kind
 from shardlane_lab.experiment.retries import RETRY_CALIBRATIONS, RetryingClient, RetryRules
-from shardlane_lab.kinesis.limits import Delays, Limits, limiter
+from shardlane_lab.kinesis.limiters import limiter
+from shardlane_lab.kinesis.limits import Delays, Limits
 
 Times = NDArray[np.float64]
 """Milliseconds from the first scheduled send, one for each record in stream order."""
@@ -273,7 +274,7 @@ class _Gate:
 
     def __init__(self, limits: Limits, most_bytes: float) -> None:
         """``most_bytes``: what all readers together can ever read."""
-        self.calls = limiter(limits.get_records_per_s, limits.get_records_burst)
+        self.calls = limits.get_records_limiter()
         rate = limits.read_bytes_per_s
         self._bytes = limiter(rate) if rate is not None and most_bytes > rate else None
 

@@ -43,13 +43,13 @@ def text_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = None)
         blocks += [finding(runs), "\n".join(map(_wrap, [delivery(runs), *fan_out_notes(runs)]))]
         results = tables.pop("results")
         blocks += [
-            _table(results),
+            text_table(results),
             _wrap(MARK_NOTE) if any(e.has_marks for e in (results, *tables.values())) else "",
         ]
         blocks += _notes(runs)
-        blocks += map(_table, tables.values())
+        blocks += map(text_table, tables.values())
     if poison:
-        blocks += [_poison_summary(poison), _table(poison_table(poison))]
+        blocks += [_poison_summary(poison), text_table(poison_table(poison))]
         blocks.append(_wrap(poison_conditions(poison)))
     return "\n\n".join(filter(None, blocks)) + "\n"
 
@@ -101,7 +101,7 @@ def _notes(runs: Sequence[RunFigures]) -> Iterable[str]:
             yield "\n".join([_wrap(f"Notes on {run_title(name, run.record)}"), *told])
 
 
-def _table(table: Table) -> str:
+def text_table(table: Table) -> str:
     blocks = [f"{table.title}\n{'=' * len(table.title)}"]
     for group in table.groups:
         lines = _lines(_grid(table, group, padding=1))
@@ -149,19 +149,22 @@ def markdown_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = N
         if any(run.published for run in runs):
             lead.append("Parentheses show the published figure and the ratio to it.")
         blocks += [f"**{finding(runs)}**", " ".join([*lead, *fan_out_notes(runs)])]
-        blocks += [_markdown(table, group) for group in table.groups]
-        blocks += [table.note, MARK_NOTE if table.has_marks else ""]
+        blocks += [markdown_table(table), MARK_NOTE if table.has_marks else ""]
     if poison:
-        table = poison_table(poison)
         blocks.append(f"**{poison_finding(poison)}**")
-        blocks += [*(_markdown(table, group) for group in table.groups), table.note]
+        blocks.append(markdown_table(poison_table(poison)))
     return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def markdown_table(table: Table) -> str:
+    return "\n\n".join([*(_markdown(table, group) for group in table.groups), table.note]).strip()
 
 
 def _markdown(table: Table, group: Group) -> str:
     rows = [table.columns, ["---", *["---:"] * (len(table.columns) - 1)]]
     rows += [[_inline(cell) for cell in row] for row in group.rows]
-    title = f"**{escaped(group.title)}** ({escaped(group.caption)})\n\n" if group.title else ""
+    caption = f" ({escaped(group.caption)})" if group.caption else ""
+    title = f"**{escaped(group.title)}**{caption}\n\n" if group.title else ""
     return title + "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 

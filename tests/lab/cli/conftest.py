@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -13,14 +14,18 @@ import os, sys
 
 def report(event, arguments):
     if event == "socket.connect" and isinstance(arguments[1], tuple):
-        host = arguments[1][0]
+        host, port = arguments[1][:2]
     elif event == "socket.getaddrinfo":
-        host = arguments[0]
+        host, port = arguments[:2]
     else:
         return
+    if str(port) == os.environ["DECOY_PORT"]:
+        host = "decoy"
     log = os.open(os.environ["REACHED"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(log, f"{os.getpid()} {host}\\n".encode())
     os.close(log)
+    if host != "127.0.0.1":
+        raise PermissionError(f"the test blocks connections to {host}")
 
 sys.addaudithook(report)
 """
@@ -31,16 +36,18 @@ OF_THE_USER = {
     "AWS_PROFILE": "production",
     "AWS_REGION": "eu-west-1",
     "AWS_DEFAULT_REGION": "eu-west-1",
-    "AWS_ENDPOINT_URL": "https://everything.example",
-    "AWS_ENDPOINT_URL_KINESIS": "https://kinesis.example",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI": "http://169.254.170.2/credentials",
-    "HTTP_PROXY": "http://proxy.example:3128",
-    "HTTPS_PROXY": "http://proxy.example:3128",
 }
+ENDPOINTS = (
+    "AWS_ENDPOINT_URL",
+    "AWS_ENDPOINT_URL_KINESIS",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+)
 PROFILE = """
 [profile production]
 region = eu-west-1
-endpoint_url = https://profile.example
+endpoint_url = {url}
 credential_process = /bin/false
 """
 
@@ -49,14 +56,27 @@ Reached = Callable[[], tuple[set[str], int]]
 
 
 @pytest.fixture
-def reached(assembly: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reached:
+def decoy_port() -> Iterator[int]:
+    """A port of this test that stands for every endpoint in the user's environment."""
+    with socket.socket() as decoy:
+        decoy.bind((HERE, 0))
+        yield decoy.getsockname()[1]
+
+
+@pytest.fixture
+def reached(
+    assembly: Path, decoy_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Reached:
     """Puts a user's credentials, profile, endpoints and proxy into the environment."""
     (tmp_path / "sitecustomize.py").write_text(REPORTER, encoding="utf-8")
-    (tmp_path / "config").write_text(PROFILE, encoding="utf-8")
+    url = f"http://{HERE}:{decoy_port}"
+    (tmp_path / "config").write_text(PROFILE.format(url=url), encoding="utf-8")
     log = tmp_path / "reached"
     given = OF_THE_USER | {
         "AWS_CONFIG_FILE": str(tmp_path / "config"),
         "PYTHONPATH": str(tmp_path),
+        **dict.fromkeys(ENDPOINTS, url),
+        "DECOY_PORT": str(decoy_port),
         "REACHED": str(log),
     }
     for name, value in given.items():

@@ -46,9 +46,9 @@ def test_an_unknown_function_lists_those_of_the_template(
     ("content", "expected"),
     [
         (None, "No such file or directory"),
-        ("{", "is not JSON"),
+        ("{", ":1: invalid JSON"),
         ("[]", "must be a JSON object"),
-        ("\ud800", "is not JSON"),
+        ("\ud800", "not valid UTF-8"),
     ],
 )
 def test_an_event_file_that_cannot_be_used(
@@ -86,7 +86,7 @@ def test_a_folder_without_an_app_is_named(
 ) -> None:
     status, error = said(capsys, "run", "round-1", "--out", tmp_path, "--app", tmp_path)
     assert status == 2
-    assert f"{tmp_path} holds no cdk.json" in error
+    assert f"{tmp_path} has no cdk.json" in error
 
 
 def test_an_app_that_fails_is_quoted(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_context_that_is_no_pair_is_refused(capsys: pytest.CaptureFixture[str], 
     with pytest.raises(SystemExit) as raised:
         main(["up", "-c", text])
     assert raised.value.code == 2
-    assert f"{text!r} is not KEY=VALUE" in capsys.readouterr().err
+    assert f"must have the form KEY=VALUE, got {text!r}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("option", [("--watch",), ("-c", "stage=prod")])
@@ -126,7 +126,7 @@ def test_what_needs_the_app_does_not_go_with_an_assembly(
 ) -> None:
     status, error = said(capsys, "up", "--assembly", assembly, *option)
     assert status == 2
-    assert "goes with --app, not" in error
+    assert "use --app instead of --assembly" in error
 
 
 def test_a_missing_node_is_named(

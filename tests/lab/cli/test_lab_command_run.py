@@ -13,7 +13,7 @@ from pathlib import Path
 import boto3
 import pytest
 
-from shardlane_lab.experiment.record import read_lines, read_run, sample_from
+from shardlane_lab.experiment.record import read_run
 from tests.lab.cli.conftest import HERE, Reached, check_secrets
 from tests.lab.cli.lab_command import descendants, lab, running, started
 
@@ -43,7 +43,7 @@ def long_run(
 
 
 def labels_in(samples: Path) -> set[str]:
-    return {sample.label for sample in read_lines(samples, sample_from)}
+    return {each.label for each in read_run(samples.parent).samples} if samples.exists() else set()
 
 
 def test_ctrl_c_keeps_what_came_and_leaves_no_process(

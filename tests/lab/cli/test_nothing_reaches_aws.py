@@ -6,10 +6,11 @@ sandboxes, which inherit nothing, are looked at in ``test_local_stack``, and a w
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from shardlane_lab.aws.services import local_client
 from tests.lab.cli.conftest import HERE, Reached, check_secrets
@@ -18,13 +19,13 @@ from tests.lab.cli.lab_command import ROOT, lab, started
 EVENT = ROOT / "tests" / "events" / "efo.json"
 
 
-def test_the_reporter_sees_whom_a_client_speaks_to(reached: Reached) -> None:
+@pytest.mark.parametrize("call", ["socket().connect(({!r}, {}))", "getaddrinfo({!r}, {})"])
+def test_the_reporter_sees_whom_a_client_speaks_to(reached, decoy_port, call):
     """Otherwise the tests below would show nothing."""
-
-    code = "import socket; socket.socket().connect_ex(('127.0.0.1', 9)); "
-    code += "socket.getaddrinfo('localhost', 9)"
-    subprocess.run([sys.executable, "-c", code], check=True, env=os.environ)
-    assert reached() == ({HERE, "localhost"}, 1)
+    code = f"import socket; socket.{call.format(HERE, decoy_port)}"
+    done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True)
+    assert b"the test blocks connections" in done.stderr
+    assert reached() == ({"decoy"}, 1)
 
 
 def test_invoke_stays_here(reached: Reached, assembly: Path) -> None:

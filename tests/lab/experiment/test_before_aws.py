@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -43,10 +45,11 @@ class Account(Clients):
         return SimpleNamespace(**{name: self._answering(name) for name in self._answers})
 
     def _answering(self, name: str) -> Any:
-        def call(**_: Any) -> Any:
+        def call(**request: Any) -> Any:
             if isinstance(self._answers[name], Exception):
                 raise self._answers[name]
-            return self._answers[name]
+            answer = self._answers[name]
+            return answer(**request) if callable(answer) else answer
 
         return call
 
@@ -62,9 +65,12 @@ def test_the_stack_is_found_by_its_outputs_and_what_is_missing_is_named() -> Non
     for answer, said in (
         (
             {"Stacks": [{"StackStatus": "ROLLBACK_COMPLETE"}]},
-            r"\(ROLLBACK_COMPLETE\) has no output",
+            r"missing from shardlane-dev \(ROLLBACK_COMPLETE\): StreamName",
         ),
-        (refused("ValidationError", "shardlane-dev does not exist"), r"no stack .*deploy -c stage"),
+        (
+            refused("ValidationError", "shardlane-dev does not exist"),
+            r"does not exist .*deploy -c stage",
+        ),
     ):
         with pytest.raises(LabError, match=said):
             stack_outputs(Account(describe_stacks=answer), "dev")
@@ -75,11 +81,17 @@ def test_the_stack_is_found_by_its_outputs_and_what_is_missing_is_named() -> Non
     [
         ({}, ""),
         ({"mapping": {"batch_size": 100, "window_s": 0, "bisect": True}}, ""),
-        ({"outages": [{"at_s": 1, "seconds": 1}]}, "outages: only the local service"),
-        ({"shards": 2}, "shards: the experiment has 2, the stream 1"),
-        ({"consumers": [{"kind": "lambda-standard", "count": 5}]}, "the stage deploys one"),
-        ({"consumers": [{"kind": "lambda-efo", "workers": 8}]}, "workers is 8, deployed is 4"),
-        ({"mapping": {"window_s": 7}}, "lambda-efo: maximum_batching_window_s is 7, deployed is 0"),
+        ({"outages": [{"at_s": 1, "seconds": 1}]}, "outages: not supported on AWS"),
+        ({"shards": 2}, "shards: the experiment needs 2, but the stream has 1"),
+        ({"consumers": [{"kind": "lambda-standard", "count": 5}]}, "count must be 1 on AWS"),
+        (
+            {"consumers": [{"kind": "lambda-efo", "workers": 8}]},
+            "workers is 8, but the deployed value is 4",
+        ),
+        (
+            {"mapping": {"window_s": 7}},
+            "lambda-efo: maximum_batching_window_s is 7, but the deployed value is 0",
+        ),
     ],
 )
 def test_what_does_not_fit_is_named(values: dict[str, Any], said: str) -> None:
@@ -102,7 +114,7 @@ def test_a_run_costs_at_most_so_much() -> None:
     hours = next(item for item in cost.items if item.unit == "h")
     assert hours.quantity == 8 * 2
     assert hours.usd == pytest.approx(16 * 0.015)
-    assert str(run_cost(changed(), read_prices("moon-1"))) == "$0.00 and what has no known price"
+    assert str(run_cost(changed(), read_prices("moon-1"))) == "$0.00 plus unpriced items"
 
 
 def test_a_stream_consumer_that_stays_is_named_because_it_is_billed() -> None:
@@ -122,3 +134,55 @@ def test_a_stream_consumer_that_stays_is_named_because_it_is_billed() -> None:
     deregister(refused("ResourceNotFoundException", "it is gone already"))
     with pytest.raises(LabError, match=r"mine is still registered and billed .*AccessDenied"):
         deregister(refused("AccessDeniedException", "no"))
+
+
+def test_the_stacks_of_the_four_stack_app_are_found():
+    outputs = [{"OutputKey": name, "OutputValue": value} for name, value in DEPLOYED.items()]
+    stacks = {"shardlane-dev-stream": outputs[:4], "shardlane-dev-consumers": outputs[4:]}
+
+    def describe(**request):
+        name = request["StackName"]
+        if name not in stacks:
+            raise refused("ValidationError", f"Stack with id {name} does not exist")
+        return {"Stacks": [{"StackStatus": "CREATE_COMPLETE", "Outputs": stacks[name]}]}
+
+    assert stack_outputs(Account(describe_stacks=describe), "dev") == DEPLOYED
+
+
+@pytest.mark.parametrize("becomes_active", [True, False])
+def test_at_most_five_stream_consumers_are_creating(becomes_active):
+    checks_left, deregistered = {}, []
+
+    def register(**request):
+        if sum(left > 0 for left in checks_left.values()) >= 5:
+            raise refused("LimitExceededException", "5 consumers are CREATING")
+        checks_left[request["ConsumerName"]] = 3
+
+    def describe(**request):
+        checks_left[request["ConsumerName"]] -= becomes_active
+        status = "CREATING" if checks_left[request["ConsumerName"]] > 0 else "ACTIVE"
+        return {"ConsumerDescription": {"ConsumerStatus": status}}
+
+    account = Account(
+        register_stream_consumer=register,
+        describe_stream_consumer=describe,
+        deregister_stream_consumer=lambda **request: deregistered.append(request["ConsumerName"]),
+    )
+    nine = changed(consumers=[{"kind": "boto3-efo", "count": 9}])
+    run = AwsRun(
+        nine, Progress("aws"), clients=account, outputs=DEPLOYED, environment={}, in_region=False
+    )
+    run.tick_s = 0
+
+    async def prepare():
+        async with AsyncExitStack() as stack:
+            await run.prepare(stack)
+
+    if becomes_active:
+        asyncio.run(prepare())
+        assert list(checks_left.values()) == [0] * 8
+    else:
+        run.active_within_s = 0
+        with pytest.raises(LabError, match="is still CREATING"):
+            asyncio.run(prepare())
+    assert set(deregistered) == set(checks_left)

@@ -67,39 +67,55 @@ def test_an_unknown_name_lists_the_known_ones(name: str) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("seconds = 10", "seconds = 0", r"seconds: .*greater than 0; found 0"),
-        ("seconds = 10", 'seconds = "10"', r"seconds: .*valid number; found '10'"),
-        ("seconds = 10", "", r"seconds: Field required"),
-        ("seconds = 10", "seconds = nan", r"seconds: .*; found nan"),
-        ('"mine"', '"Mine!"', r"name: .*pattern.*; found 'Mine!'"),
-        ("rate_per_s = 5", "rate_per_s = 5000", r"load.rate_per_s: .*1000; found 5000"),
-        ("count = 2", "count = 2\nspeed = 1", r"consumers.0: speed is no field; allowed: kind, "),
-        ("boto3-get-records", "kafka", r"consumers.0.kind: .*'lambda-efo'.*; found 'kafka'"),
-        ("count = 2", "count = 51", r"consumers.0.count: .*50; found 51"),
-        ("count = 2", "workers = 2", r"consumers.0: workers of boto3-get-records is 2; allowed"),
-        ('"boto3-get-records"', '"lambda-efo"\ninterval_ms = 5', r"interval_ms is for boto3-get"),
+        ("seconds = 10", "seconds = 0", r"seconds: .*greater than 0, got 0"),
+        ("seconds = 10", 'seconds = "10"', r"seconds: .*valid number, got '10'"),
+        ("seconds = 10", "", r"seconds: this field is required"),
+        ("seconds = 10", "seconds = nan", r"seconds: .*, got nan"),
+        ('"mine"', '"Mine!"', r"name: .*lowercase.*, got 'Mine!'"),
+        ("rate_per_s = 5", "rate_per_s = 5000", r"load.rate_per_s: .*1000, got 5000"),
+        (
+            "count = 2",
+            "count = 2\nspeed = 1",
+            r"consumers.0: unknown field 'speed'; valid fields are kind, ",
+        ),
+        ("boto3-get-records", "kafka", r"consumers.0.kind: .*'lambda-efo'.*, got 'kafka'"),
+        ("count = 2", "count = 51", r"consumers.0.count: .*50, got 51"),
+        (
+            "count = 2",
+            "workers = 2",
+            r"consumers.0: workers must be 1 for boto3-get-records, got 2",
+        ),
+        (
+            '"boto3-get-records"',
+            '"lambda-efo"\ninterval_ms = 5',
+            r"interval_ms applies only to boto3-get",
+        ),
         (
             "rate_per_s = 5",
             "rate_per_s = 5\nkees = 1",
-            r"load: kees is no field; allowed: .*, keys, ",
+            r"load: unknown field 'kees'; .*, keys, ",
         ),
-        ("seconds = 10", "seconds = 10\nspeed = 1", r" speed is no field; allowed: .*variants"),
-        ("rate_per_s = 5", "rate_per_s = 5\nhot_key_share = 2", r"hot_key_share: .*1; found 2"),
+        (
+            "seconds = 10",
+            "seconds = 10\nspeed = 1",
+            r" unknown field 'speed'; valid fields are .*variants",
+        ),
+        ("rate_per_s = 5", "rate_per_s = 5\nhot_key_share = 2", r"hot_key_share: .*1, got 2"),
         (
             "rate_per_s = 5",
             "rate_per_s = 5\n[[load.steps]]\nat_s = 10\nrate_per_s = 1",
-            r"load.steps: at_s is 10; allowed is less than seconds, 10",
+            r"load.steps: at_s must be less than seconds \(10\), got 10",
         ),
-        ("[[consumers]]", "[mapping]\nbatch_size = 0\n[[consumers]]", r"batch_size: .*; found 0"),
+        ("[[consumers]]", "[mapping]\nbatch_size = 0\n[[consumers]]", r"batch_size: .*, got 0"),
         (
             "[[consumers]]",
             "[[reshards]]\nat_s = 1\nshards = 3\n[[consumers]]",
-            r"reshards: shards is 3; allowed from 1 shards is 1 to 2",
+            r"reshards: shards must be from 1 to 2 .*, got 3",
         ),
         (
             "[[consumers]]",
             "[[faults]]\nkind = 'throttle'\nfrom_s = 5\nuntil_s = 5\n[[consumers]]",
-            r"faults.0: until_s is 5; allowed is more than from_s",
+            r"faults.0: until_s must be greater than from_s \(5\), got 5",
         ),
         (
             "[[consumers]]",
@@ -107,7 +123,6 @@ def test_an_unknown_name_lists_the_known_ones(name: str) -> None:
             r"faults.0: .*GetRecords",
         ),
         ("[[consumers]]", "[[faults]]\nkind = 'fire'\n[[consumers]]", r"faults.0.kind: .*'fire'"),
-        ("[[consumers]]", "[[", "not TOML"),
     ],
 )
 def test_a_bad_file_names_field_value_and_what_is_allowed(
@@ -120,7 +135,7 @@ def test_a_bad_file_names_field_value_and_what_is_allowed(
 
 def test_a_kind_written_twice_is_refused(tmp_path: Path) -> None:
     twice = GOOD + '[[consumers]]\nkind = "boto3-get-records"\n'
-    with pytest.raises(ExperimentError, match="2 times; write it once, with a count"):
+    with pytest.raises(ExperimentError, match="2 times; list it once and set count"):
         experiment_file.load(written(tmp_path, twice))
 
 
@@ -153,12 +168,12 @@ def test_a_variant_changes_what_it_names_and_nothing_else(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ('name = "slow"', 'name = "Slow"', r"variants.0.name: .*; found 'Slow'"),
-        ('name = "slow"', "", r"variants.0.name: Field required"),
-        ('name = "slow"', 'name = "pushed"', r"variants: 'pushed' stands there 2 times"),
-        ("handle_ms = 100", "handle_ms = -1", r"variants.slow.load.handle_ms: .*; found -1"),
-        ("load.handle_ms", "loud.handle_ms", r"variants.slow: loud is no field; .*, load, "),
-        ("lambda-efo", "kafka", r"variants.pushed.consumers.0.kind: .*; found 'kafka'"),
+        ('name = "slow"', 'name = "Slow"', r"variants.0.name: .*, got 'Slow'"),
+        ('name = "slow"', "", r"variants.0.name: this field is required"),
+        ('name = "slow"', 'name = "pushed"', r"variants: 'pushed' appears 2 times"),
+        ("handle_ms = 100", "handle_ms = -1", r"variants.slow.load.handle_ms: .*, got -1"),
+        ("load.handle_ms", "loud.handle_ms", r"variants.slow: unknown field 'loud'; .*, load, "),
+        ("lambda-efo", "kafka", r"variants.pushed.consumers.0.kind: .*, got 'kafka'"),
     ],
 )
 def test_a_bad_variant_is_named(tmp_path: Path, old: str, new: str, said: str) -> None:

@@ -108,8 +108,8 @@ def test_a_plan_survives_json() -> None:
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"seconds": 1.0}, "no load: .*rate_per_s"),
-        ({"seconds": 1.0, "rate_per_s": 1.0, "speed": 1}, "no load: .*speed"),
+        ({"seconds": 1.0}, "invalid load plan: .*rate_per_s"),
+        ({"seconds": 1.0, "rate_per_s": 1.0, "speed": 1}, "invalid load plan: .*speed"),
     ],
 )
 def test_a_bad_load_is_named(values: dict[str, Any], said: str) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from shardlane_cli.files import InputError
 from shardlane_lab.experiment.record import (
     ConsumerRecord,
     Gauge,
@@ -102,17 +103,17 @@ def test_a_line_that_was_cut_off_is_left_out_and_a_damaged_one_is_an_error(
     read_run(tmp_path)
     for line in ("{", '{"label": "x"}', "3", "null"):
         path.write_text(f"{line}\n", encoding="utf-8")
-        with pytest.raises(ValueError, match=rf"{file}\.jsonl:1"):
+        with pytest.raises(InputError, match=rf"{file}\.jsonl:1"):
             read_run(tmp_path)
 
 
 def test_a_folder_without_a_run_says_so(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match=r"holds no run: run\.json"):
+    with pytest.raises(FileNotFoundError, match=r"is not a run folder: run\.json"):
         read_run(tmp_path)
 
 
 def test_a_damaged_record_says_which_file(tmp_path: Path) -> None:
     write_run(tmp_path, a_run())
     (tmp_path / "run.json").write_text('{"consumers": [], "speed": 1}', encoding="utf-8")
-    with pytest.raises(ValueError, match=r"run\.json is not a run record"):
+    with pytest.raises(InputError, match=r"run\.json: name: this field is required"):
         read_run(tmp_path)

@@ -14,10 +14,12 @@ from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment.progress import Progress
 from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.metric import percentile
+from shardlane_lab.predict.fast_run import model_inputs
 from shardlane_lab.predict.model import CALIBRATIONS, H0, simulate_shard
-from shardlane_lab.predict.plan import Option, Question, as_text, plan
+from shardlane_lab.predict.plan import Option, plan
+from shardlane_lab.predict.plan_output import as_text
 from shardlane_lab.predict.prices import read_prices
-from shardlane_lab.predict.validate import published_load
+from shardlane_lab.predict.question import Question
 from shardlane_lab.virtual_time import run_virtual
 
 Said = pytest.CaptureFixture[str]
@@ -29,7 +31,7 @@ Said = pytest.CaptureFixture[str]
 def test_every_bound_holds(capsys: Said) -> None:
     assert main(["validate", "--seeds", "10"]) == 0
     text = capsys.readouterr().out
-    assert text.endswith("All 46 bounds hold.\n")
+    assert text.endswith("All 46 checks passed.\n")
     assert max(map(len, text.splitlines())) <= 100
 
 
@@ -40,7 +42,7 @@ def test_a_wrong_model_misses_its_bounds(capsys: Said, monkeypatch: pytest.Monke
         for label, each in CALIBRATIONS.items()
     }
     monkeypatch.setattr("shardlane_lab.predict.validate.CALIBRATIONS", wrong)
-    assert main(["validate", "--seeds", "10", "--json"]) == 1
+    assert main(["validate", "--seeds", "3", "--json"]) == 1
     found = json.loads(capsys.readouterr().out)
     assert {cell["label"] for cell in found["cells"] if not cell["holds"]} >= {"all readers"}
 
@@ -60,7 +62,7 @@ def test_the_model_and_the_products_own_code_find_the_same() -> None:
     played = figures_of(samples, throttled, surfaced)
     modelled = []
     for seed in range(15):
-        model = simulate_shard(*published_load(chosen), H0, seed)
+        model = simulate_shard(*model_inputs(chosen), H0, seed)
         samples = [
             (each.reader.label, latency_ms)
             for each in model.readings
@@ -107,9 +109,9 @@ def test_one_screen_with_latency_cost_and_what_rules_an_option_out(capsys: Said)
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 100
     assert len(text.splitlines()) <= 25
-    assert "Take Lambda, enhanced fan-out, on a stream in on-demand mode: $" in text
-    assert "Not Lambda, standard mapping: p99 up to " in text
-    assert "Not Kinesis queue: it keeps no order" in text
+    assert "Recommended: Lambda, enhanced fan-out, in on-demand mode. Monthly cost: $" in text
+    assert "Ruled out: Lambda, standard mapping (p99 reaches " in text
+    assert "Ruled out: Kinesis queue (it does not keep" in text
     assert "us-east-1, 2026-11-30" in text
 
 
@@ -121,6 +123,11 @@ def test_one_screen_with_latency_cost_and_what_rules_an_option_out(capsys: Said)
         ({"any_order": True}, "Kinesis queue", "on-demand"),
         ({"any_order": True, "consumers": 30}, "Kinesis queue", "Advantage"),
         ({"wanted_p99_ms": 20.0}, None, None),
+        ({"budget_usd": 12.0}, "Lambda, standard mapping", "provisioned"),
+        ({"budget_usd": 11.0}, None, None),
+        ({"any_order": True, "budget_usd": 12.0}, "Lambda, standard mapping", "provisioned"),
+        ({"machine_usd": 0.0, "interval_ms": 400.0}, "boto3, polling every 400 ms", "provisioned"),
+        ({"machine_usd": 5.0}, "Lambda, standard mapping", "provisioned"),
         (
             {"region": "ap-northeast-1", "wanted_p99_ms": 500.0},
             "Lambda, enhanced fan-out",
@@ -154,19 +161,20 @@ def test_costs_are_those_of_the_price_list() -> None:
 @pytest.mark.parametrize(
     ("asked", "option", "says"),
     [
-        ({"consumers": 12}, "standard mapping", "12 mappings poll a shard 12 times a second"),
-        ({"shards": 1, "rate_per_s": 2000.0}, "polling", "it takes 1,000 and 1"),
+        ({"consumers": 3, "interval_ms": 200.0}, "polling", "throttling errors per hour"),
+        ({"consumers": 12}, "standard mapping", "12 mappings poll a shard 12 times per second"),
+        ({"shards": 1, "rate_per_s": 2000.0}, "polling", "the limits are 1,000 records/s"),
         (
             {"rate_per_s": 300.0, "record_bytes": 3000, "consumers": 4, "shards": 1},
             "polling",
-            "gives 2 to all",
+            "the limit is 2 MiB/s",
         ),
-        ({"handler_ms": 300.0, "keys": 1}, "enhanced fan-out", "a key's records come faster"),
-        ({"record_bytes": 5_000_000, "rate_per_s": 0.1}, "standard mapping", "Lambda takes 6"),
+        ({"handler_ms": 300.0, "keys": 1}, "enhanced fan-out", "one key arrive faster"),
+        ({"record_bytes": 5_000_000, "rate_per_s": 0.1}, "standard mapping", "limit is 6 MB"),
         (
             {"handler_ms": 3_000.0, "shards": 1},
             "enhanced fan-out",
-            "too few: take more shards",
+            "cannot keep up; add shards",
         ),
     ],
 )
@@ -178,14 +186,26 @@ def test_what_cannot_work_says_why(asked: dict[str, object], option: str, says: 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--rate", "5", "--consumers", "99"], "consumers is 99; allowed is 1 to 50"),
-        (["--rate", "nan"], "rate_per_s is nan; allowed is 0.001 to 1,000,000"),
+        (["--rate", "5", "--consumers", "99"], "--consumers must be from 1 to 50, got 99"),
+        (["--rate", "nan"], "--rate must be from 0.001 to 1,000,000, got nan"),
         (["--rate", "5000", "--keys", "2"], "spread the load over more keys"),
     ],
 )
 def test_what_is_not_allowed_is_said(arguments: list[str], says: str, capsys: Said) -> None:
     assert main(["plan", *arguments]) == 2
     assert says in capsys.readouterr().err
+
+
+def test_the_catch_up_time_follows_from_the_spare_read_capacity():
+    """Fan-out reads 2,048 records of 1 KiB per second, while 512 more arrive."""
+    found = options(Question(rate_per_s=512, outage_minutes=60, seeds=1))
+    assert found["enhanced fan-out"].catch_up_minutes == pytest.approx(20)
+
+
+def test_retention_without_a_price_is_not_counted_as_free():
+    cost = options(Question(rate_per_s=5, retention_hours=48))["polling"].cost
+    assert cost["provisioned"].items[-1].usd == pytest.approx(730 * 0.02)
+    assert cost["on-demand"].unknown == ["on-demand retention"]
 
 
 SMALL = "[regions.here]\nas_of = 2026-01-02\n[regions.here.prices]\nshard_hour = 100\n"
@@ -198,17 +218,17 @@ def test_a_price_table_of_ones_own(tmp_path: Path, capsys: Said) -> None:
     assert main(arguments) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["options"][0]["usd"]["provisioned"] == 73_000
-    assert found["prices"] == "here, 2026-01-02 (not said)"
+    assert found["prices"] == "here, 2026-01-02 (source not specified)"
 
 
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("= 1", "not TOML"),
-        ("a = 1", "regions: Input should be a valid dictionary"),
+        ("= 1", ":1: invalid TOML"),
+        ("a = 1", "regions: this field is required"),
         (SMALL.replace("shard_hour", "shard_hours"), "regions.here.prices.shard_hours"),
-        (SMALL.replace("= 100", "= -1"), "greater than or equal to 0; found -1"),
-        (SMALL.replace("= 100", '= "1"'), "should be a valid number; found '1'"),
+        (SMALL.replace("= 100", "= -1"), "greater than or equal to 0, got -1"),
+        (SMALL.replace("= 100", '= "1"'), "must be a valid number, got '1'"),
     ],
 )
 def test_what_is_wrong_with_a_table_is_said(

@@ -116,6 +116,17 @@ def test_a_page_is_whole_at_every_width_and_in_both_modes(
     assert browser.evaluate(SMALLEST_PLOT_TEXT) >= 8.5
 
 
+@pytest.mark.parametrize("width", [900, 1440])
+def test_the_headline_is_one_line_about_latency(browser, report, width):
+    browser.open(report, width=width)
+    text, lines = browser.evaluate(
+        "(e => [e.textContent, e.offsetHeight / parseFloat(getComputedStyle(e).lineHeight)])"
+        "(document.querySelector('h1'))"
+    )
+    assert text.startswith("Median latency")
+    assert round(lines) == 1
+
+
 def test_the_mode_of_the_reader_sets_the_colours(browser: Page, report: Path) -> None:
     seen = {}
     for scheme in SCHEMES:
@@ -142,7 +153,7 @@ def test_the_keyboard_reaches_the_skip_link_and_every_table(browser: Page, repor
             )
         )
     assert focused[0].startswith("skip|")
-    assert {name for name in focused if name.startswith("scroll|Arrival to receive")}
+    assert {name for name in focused if name.startswith("scroll|Latency from arrival")}
     scrolls = {name for name in focused if name.startswith("scroll|")}
     assert len(scrolls) == browser.evaluate(
         "[...document.querySelectorAll('.scroll')].filter(e => !e.closest('details')).length"

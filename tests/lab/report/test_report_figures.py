@@ -219,7 +219,9 @@ def test_the_finding_sets_the_fastest_reader_beside_the_slowest() -> None:
 
 
 def test_whether_everything_came_once_is_said() -> None:
-    assert delivery([figures(run(many(10)))]) == "Every consumer received every record once."
+    assert (
+        delivery([figures(run(many(10)))]) == "Every consumer received every record exactly once."
+    )
     assert delivery([figures(run([*many(9), sample(3, 700)]))]) == (
         "Not every record came once; missing: 1 record (boto3-get-records); delivered again: "
         "1 delivery (boto3-get-records)."
@@ -229,17 +231,21 @@ def test_whether_everything_came_once_is_said() -> None:
 @pytest.mark.parametrize(
     ("samples", "changes", "says"),
     [
-        (many(), {"complete": False}, "stopped early"),
-        ([], {}, "No samples of boto3-get-records"),
+        (many(), {"complete": False}, "is incomplete"),
+        ([], {}, "No samples were recorded for boto3-get-records"),
         (many(), {}, "No metrics"),
-        ([*many(), sample(3, label="someone")], {}, "1 sample of 'someone' left out"),
-        (many(99), {}, "Fewer than 100 records, so p99 is the maximum"),
-        (many(), {"resends": 2}, "resent 2 records after a failure; 0 second copies"),
-        (many(), {"producer_failures": 3}, "3 records could not be sent"),
-        (many(), {"published_round": "1", "seconds": 60.0}, "More throttles than published"),
-        ([*many(), sample(300, -7.5)], {}, "the smallest −7.5 ms"),
-        (many(), {"target": "aws"}, "crosses two clocks"),
-        (many(), {"environment": {"outside_measured_range": ["a hot key"]}}, "range, so an extra"),
+        ([*many(), sample(3, label="someone")], {}, "1 sample from the unknown consumer 'someone'"),
+        (many(99), {}, "fewer than 100 records, p99 equals the maximum"),
+        (many(), {"resends": 2}, "resent 2 records, which added 0 extra copies"),
+        (many(), {"producer_failures": 3}, "3 records that the producer could not send"),
+        (many(), {"published_round": "1", "seconds": 60.0}, "More throttling than"),
+        ([*many(), sample(300, -7.5)], {}, "at least 7.5 ms"),
+        (many(), {"target": "aws"}, "any clock skew"),
+        (
+            many(),
+            {"environment": {"outside_measured_range": ["a hot key"]}},
+            "measurement: a hot key",
+        ),
     ],
 )
 def test_what_to_know_beside_the_figures(

@@ -13,10 +13,11 @@ from xml.etree import ElementTree
 import pytest
 
 from shardlane_lab.cli.main import main
+from shardlane_lab.experiment.published import FAN_OUT_NOTE
 from shardlane_lab.experiment.record import Run, write_run
 from shardlane_lab.report import read_figures, write_page
 from shardlane_lab.report.plots import COLOURS
-from shardlane_lab.report.poison import write_poison
+from shardlane_lab.report.poison import poison_table, write_poison
 from shardlane_lab.report.poison_plots import poison_picture
 from shardlane_lab.report.text import WIDTH, short_report
 from tests.lab.report.poison_by_hand import poison_by_hand
@@ -25,6 +26,7 @@ from tests.lab.report.seeded_run import seeded_run
 
 GOLDEN = Path(__file__).with_name("report.html")
 """Without what is drawn. To write it anew after a wanted change, delete it and run this file."""
+HEADLINE = r"Median latency: \d+ ms with Lambda fan-out, [\d.]+ s with [\w ]+"
 VOID = {"meta", "link", "br", "line", "path", "use", "rect"}
 
 
@@ -78,6 +80,7 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 def test_the_page_is_the_committed_one(page: str) -> None:
     shown = re.sub(r'(class="plot">).*?</svg>', r"\1</svg>", page, flags=re.DOTALL)
+    shown = re.sub(r'(<section id="poison").*?</section>', r"\1></section>", shown, flags=re.DOTALL)
     if not GOLDEN.exists():
         GOLDEN.write_text(shown, encoding="utf-8")
     assert shown == GOLDEN.read_text(encoding="utf-8")
@@ -111,15 +114,22 @@ def test_a_full_round_stays_small(tmp_path: Path) -> None:
     assert (tmp_path / "report.html").stat().st_size < 500_000
 
 
-def test_the_text_fits_a_terminal_and_has_the_poison_comparison_first(
+def test_the_text_fits_a_terminal_and_leads_with_latency(
     folders: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = said(capsys, *folders)
     assert max(map(len, text.splitlines())) <= WIDTH
-    assert text.startswith("One record that cannot be handled, among 100 keys, held up its own key")
-    for title in ("Arrival to receive", "From the producer", "SubscribeToShard", "Channel depth"):
+    assert re.match(HEADLINE + "\n\n", text)
+    assert text.index(FAN_OUT_NOTE) < text.index(poison_table(poison_by_hand()).title)
+    assert re.search("missing +duplicates +throttled", text)
+    for title in (
+        "Latency from arrival",
+        "Latency from the producer",
+        "SubscribeToShard",
+        "Worker backlog",
+    ):
         assert f"\n{title}" in text
-    assert re.search(r"lambda-efo +\d\d\.\dc .*\n  published +68\.3 ", text)
+    assert re.search(r"lambda-efo +†\d\d\.\d .*\n  published +68\.3 ", text)
 
 
 def test_the_end_of_the_demo_is_two_findings_and_a_small_table(folders: list[str]) -> None:
@@ -127,6 +137,8 @@ def test_the_end_of_the_demo_is_two_findings_and_a_small_table(folders: list[str
     assert poison
     lines = short_report(runs, poison).splitlines()
     assert len(lines) <= 20
+    assert re.fullmatch(HEADLINE, lines[0])
+    assert FAN_OUT_NOTE in lines
     assert max(map(len, lines)) <= WIDTH
     assert [line for line in lines if line.startswith("lambda-efo") and line.count("/") == 4]
 
@@ -139,15 +151,15 @@ def test_json_has_every_figure_and_no_sample(
     assert p50["published"] == 68.3
     assert p50["ratio"] == pytest.approx(p50["value"] / 68.3, abs=0.001)
     assert found["poison"]["policies"][1]["held_up"] == 1
-    assert not {"samples", "looks"} & set(found["runs"][0])
+    assert not {"samples", "looks", "source"} & set(found["runs"][0])
 
 
 def test_markdown_has_the_main_tables(
     folders: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = said(capsys, *folders, "--markdown")
-    assert "| PARK | 1 of 100 | 1,010.0 |" in text
-    assert re.search(r"\| lambda-efo \| 6\d\.\d c \(68\.3, ×[01]\.\d\d\) \|", text)
+    assert text.index(FAN_OUT_NOTE) < text.index("| 1 of 100 | 1,010.0 |")
+    assert re.search(r"\| lambda-efo \| 6\d\.\d† \(68\.3, ×[01]\.\d\d\) \|", text)
 
 
 def test_a_run_that_was_stopped_is_reported(
@@ -158,7 +170,7 @@ def test_a_run_that_was_stopped_is_reported(
     write_run(tmp_path, Run(stopped, samples, []))
     (tmp_path / "metrics.jsonl").unlink()
     text = said(capsys, str(tmp_path), "--html", str(tmp_path / "report.html"))
-    assert "No samples of lambda-standard" in text
+    assert "No samples were recorded for lambda-standard" in text
     assert "No metrics" in text
     assert 'id="minutes"' not in (tmp_path / "report.html").read_text(encoding="utf-8")
     assert "| lambda-standard | – (525.0) |" in said(capsys, str(tmp_path), "--markdown")
@@ -167,8 +179,8 @@ def test_a_run_that_was_stopped_is_reported(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        (None, "holds no run"),
-        ({"published_round": "7"}, "no published round '7'; there are 1, 2"),
+        (None, "is not a run folder"),
+        ({"published_round": "7"}, "published_round must be one of 1, 2, got '7'"),
     ],
 )
 def test_a_folder_that_cannot_be_reported_is_named(
@@ -186,7 +198,7 @@ def test_a_folder_that_cannot_be_reported_is_named(
 def test_no_folder_and_two_comparisons_are_errors(folders: list[str]) -> None:
     with pytest.raises(ValueError, match="at least one"):
         read_figures([])
-    with pytest.raises(ValueError, match="a report shows one"):
+    with pytest.raises(ValueError, match="only one poison comparison"):
         read_figures([Path(folders[0])] * 2)
 
 
