@@ -8,7 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate_to_datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from shardlane.clock import SystemClock
@@ -54,6 +54,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 _EVENT = "SubscribeToShardEvent"
+_MAX_READ_BYTES = 16 * 1024 * 1024
 TIMEOUT_S = 40.0
 """Without a byte of an answer. Longer than a reader waits for an event: it gives up first."""
 MAX_CALLS = 64
@@ -166,7 +167,17 @@ def make_client(options: Mapping[str, Any]) -> Any:
         max_pool_connections=256,
         tcp_keepalive=True,
     )
-    return session.create_client("kinesis", config=config, **options)
+    client = session.create_client("kinesis", config=config, **options)
+    client.meta.events.register("before-parse.kinesis.SubscribeToShard", _read_whole_chunks)
+    return client
+
+
+def _read_whole_chunks(response_dict: Mapping[str, Any], **_: Any) -> None:
+    """botocore reads 64 KiB at a time and copies the incomplete frame after every read, which is
+    slow for large events. A larger read adds no delay, because it returns at the chunk's end."""
+    body = response_dict["body"]
+    if getattr(body, "chunked", False):
+        body.stream = partial(body.stream, _MAX_READ_BYTES)
 
 
 class EventStream:
