@@ -20,6 +20,18 @@ CALLS = (
     "remove",
     "note_failure",
     "release",
+    "find_keys",
+    "count_keys",
+    "occupant",
+    "overwrite",
+    "reschedule",
+    "count_attempt",
+    "clear_attempts",
+    "hints",
+    "put_hint",
+    "delete_hint",
+    "sweep_state",
+    "save_sweep_state",
 )
 
 

@@ -46,7 +46,7 @@ def test_only_a_large_payload_has_items_of_its_own(dynamodb: DynamoDBParkingStor
     assert dynamodb.fitted(small) is small
     assert items(dynamodb) == []
     dynamodb.park_first(parked_key(), dynamodb.fitted(parked(0, data=LARGE)))
-    assert items(dynamodb) == ["gate", "lot", "part", "part"]
+    assert items(dynamodb) == ["due", "gate", "lot", "part", "part"]
 
 
 def test_removing_a_record_deletes_its_parts_and_no_others(dynamodb: DynamoDBParkingStore) -> None:
@@ -54,7 +54,7 @@ def test_removing_a_record_deletes_its_parts_and_no_others(dynamodb: DynamoDBPar
     dynamodb.park_first(parked_key(), first)
     other = dynamodb.fitted(parked(0, data=LARGE[::-1], rev="other"))  # parked again meanwhile
     assert dynamodb.remove(first)
-    assert items(dynamodb) == ["gate", "part", "part"]
+    assert items(dynamodb) == ["due", "gate", "part", "part"]
     assert dynamodb.payload(other) == LARGE[::-1]
 
 
@@ -92,7 +92,7 @@ def test_a_payload_of_an_earlier_version_is_read_and_deleted(
 
 
 def test_an_object_that_was_tampered_with_is_refused(dynamodb: DynamoDBParkingStore) -> None:
-    with pytest.raises(ParkingError, match="not what was parked"):
+    with pytest.raises(ParkingError, match="does not match"):
         dynamodb.payload(in_bucket(dynamodb, b"other"))
 
 
@@ -131,11 +131,13 @@ def test_versions_share_a_table_in_a_rolling_restart(dynamodb: DynamoDBParkingSt
     assert dynamodb.keys(CONSUMER) == [parked_key()]
     assert dynamodb.parked(CONSUMER, ALICE) == [parked(0)]
     dynamodb.remove(parked(0))
-    dynamodb._table.client.delete_item(TableName=TABLE, Key={k: KEY_BEFORE[k] for k in ("pk", "sk")})
+    dynamodb._table.client.delete_item(
+        TableName=TABLE, Key={k: KEY_BEFORE[k] for k in ("pk", "sk")}
+    )
     dynamodb.park_first(parked_key(), parked(0))
     assert dynamodb.acquire(parked_key(), "me", 1_000, 5_000)
-    record, found = sorted(
-        dynamodb._table.client.scan(TableName=TABLE)["Items"], key=lambda item: "ver" in item
+    _hint, found, record = sorted(
+        dynamodb._table.client.scan(TableName=TABLE)["Items"], key=lambda item: item["pk"]["S"]
     )
     assert record == RECORD_BEFORE
     assert found == found | KEY_BEFORE
@@ -182,6 +184,10 @@ class Recording:
         self.requests.append(request)
         return {}
 
+    def batch_get_item(self, **request):
+        self.requests.append(request["RequestItems"]["t"])
+        return {"Responses": {"t": []}}
+
 
 def test_every_read_is_consistent() -> None:
     # A read that lags behind would miss a key, and its key's records would overtake.
@@ -190,7 +196,8 @@ def test_every_read_is_consistent() -> None:
     store.keys(CONSUMER)
     store.key(CONSUMER, ALICE)
     store.parked(CONSUMER, ALICE)
-    assert [request["ConsistentRead"] for request in client.requests] == [True, True, True]
+    store.find_keys(CONSUMER, [ALICE])
+    assert [request["ConsistentRead"] for request in client.requests] == [True] * 4
 
 
 def client_error(code: str, status: int = 400, **more: Any) -> ClientError:
@@ -279,7 +286,7 @@ def test_a_conflict_says_nothing_about_the_conditions() -> None:
 
 def test_a_transaction_that_is_refused_for_another_reason_says_so() -> None:
     error = cancelled("ItemCollectionSizeLimitExceeded", "None")
-    with pytest.raises(ParkingError, match="refused"):
+    with pytest.raises(ParkingError, match="rejected"):
         DynamoDBParkingStore("t", client=Failing(error)).park_first(parked_key(), parked(0))
 
 

@@ -86,7 +86,10 @@ def test_a_damaged_record_can_be_parked_and_comes_back_damaged(damage: dict[str,
         ({"consumer": "", "table": "t"}, "1 to 100 of"),
         ({"consumer": "c"}, "table= or store="),
         ({"consumer": "c", "table": "t", "store": MemoryParkingStore()}, "and not both"),
-        ({"consumer": "c", "table": "t", "max_parked_keys": 0}, "1 or more"),
+        (
+            {"consumer": "c", "table": "t", "max_parked_keys": 0},
+            "max_parked_keys must be an integer",
+        ),
     ],
 )
 def test_a_lot_checks_its_settings(wrong: dict[str, Any], message: str) -> None:

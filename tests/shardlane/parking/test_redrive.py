@@ -20,7 +20,7 @@ from shardlane.errors import ParkingError, RedriveRefused
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, Parked, key_hash
 from shardlane.testing import parked_lots, without_tables
-from tests.shardlane.parking.hooked_store import Outage, hooked
+from tests.shardlane.parking.hooked_store import CALLS, Outage, hooked
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
 from tests.support.entries import Context, entry, sequence
 from tests.support.packed import packed
@@ -130,10 +130,10 @@ def test_it_stops_at_the_first_record_that_fails_after_one_attempt() -> None:
     assert (found["end"], found["handled"], found["at"]) == ("failed", 1, sequence(1))
     assert found["reason"] == "RuntimeError: still broken"
     assert calls == [sequence(0), sequence(1)]
-    assert store.parked(CONSUMER, ALICE) == [
-        parked(1, attempts=4, reason="RuntimeError: still broken"),
-        parked(2),
-    ]
+    failed, behind = store.parked(CONSUMER, ALICE)
+    assert (failed.sequence_number, failed.attempts, behind) == (sequence(1), 4, parked(2))
+    assert (failed.first_reason, failed.reason) == ("RuntimeError: boom", found["reason"])
+    assert "in broken" in failed.traceback
     (left,) = store.keys(CONSUMER)
     assert left.holder is None
 
@@ -215,7 +215,7 @@ def test_a_key_whose_payload_is_gone_has_failed_and_holds_up_no_other(
 # --- races --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("moment", ["before lift", "after parked"])
+@pytest.mark.parametrize("moment", ["before lift", "after remove"])
 def test_a_record_parked_behind_at_the_last_moment_is_redriven_too(moment: str) -> None:
     store, added = lot_with(0), list[object]()
     when, call = moment.split()
@@ -232,7 +232,7 @@ def test_a_record_parked_behind_at_the_last_moment_is_redriven_too(moment: str) 
     assert store.keys(CONSUMER) == []
 
 
-@pytest.mark.parametrize("call", ["parked", "lift", "extend"])
+@pytest.mark.parametrize("call", ["parked", "remove", "lift"])
 def test_who_lost_the_hold_stops(call: str) -> None:
     """It ran out, and another redrive took the key."""
     store = lot_with(0, 1)
@@ -247,7 +247,7 @@ def test_who_lost_the_hold_stops(call: str) -> None:
     billing.redrive()
     (left,) = store.keys(CONSUMER)
     assert left.holder == "other"
-    assert len(billing.handled) == (0 if call == "extend" else 2)
+    assert len(billing.handled) == 2
 
 
 def test_the_hold_outlasts_the_time_out() -> None:
@@ -266,11 +266,12 @@ def test_a_long_run_renews_its_hold_and_stops_if_it_is_lost() -> None:
     store = lot_with(0, 1)
 
     def sleep_long(record: Record) -> None:
-        billing.clock.now_s += 1_000
+        billing.clock.now_s += 100
         (found,) = store.keys(CONSUMER)
-        assert store.acquire(found, "other", round(billing.clock.wall_ms()), 10**13)
+        store.acquire(found, "other", 10**13, 10**13)  # Its clock is far ahead.
 
     billing = Billing(store, sleep_long)
+    billing.context.left_ms = 900_000
     assert billing.ends(billing.redrive()) == {"alice": "not held"}
     assert billing.handled == [("alice", 0)]
 
@@ -292,9 +293,6 @@ def test_an_old_redrive_does_not_lift_a_key_that_was_parked_anew() -> None:
     assert store.parked(CONSUMER, ALICE) == [parked(5)]
 
 
-CALLS = ["keys", "acquire", "extend", "parked", "remove", "lift", "note_failure", "release"]
-
-
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("late", ["", "late_"])
 def test_a_call_that_is_lost_is_repeated_whether_it_happened_or_not(call: str, late: str) -> None:
@@ -307,7 +305,7 @@ def test_a_call_that_is_lost_is_repeated_whether_it_happened_or_not(call: str, l
 
 
 def test_a_store_that_stays_away_ends_the_run_and_its_hold_runs_out() -> None:
-    outage = Outage(remove=10**6)
+    outage = Outage(remove=10**6, release=10**6)
     outage.memory.park_first(parked_key(), parked(0))
     billing = Billing(outage.store)
     response = billing.invoke(redrive_event())
@@ -332,19 +330,20 @@ def tried_at(billing: Billing, minutes: int) -> list[int]:
     return [minute for minute in range(1, minutes + 1) if ALICE in billing.minutes()]
 
 
-def test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day() -> None:
+def test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day() -> None:
     billing = Billing(lot_with(0, 1), broken)
     tries = tried_at(billing, 3_000)
     waits = [after - before for before, after in pairwise(tries)]
     assert tries[0] == 1
     assert waits[:6] == [1, 2, 4, 8, 16, 32]
-    assert {30 <= wait <= 60 for wait in waits[6:]} == {True}
-    assert 22 * 60 < tries[-1] <= 24 * 60
+    assert {30 <= wait <= 60 for wait in waits[6:-1]} == {True}
+    assert 24 * 60 <= tries[-2] <= 25 * 60
+    assert waits[-1] == 24 * 60
     (resting,) = billing.store.keys(CONSUMER)
     assert resting.tries.rests
     billing.handler = lambda record: None
     assert billing.minutes(60) == {}
-    assert billing.ends(billing.redrive([ALICE])) == {"alice": "lifted"}  # a person comes
+    assert billing.ends(billing.redrive([ALICE])) == {"alice": "lifted"}
 
 
 def test_a_key_that_got_on_starts_anew_with_its_tries() -> None:
@@ -393,21 +392,17 @@ def test_a_record_starts_only_while_half_of_the_time_out_is_left() -> None:
 EVERYBODY = ("alice", "bob", "carol", "dave", "erin")
 
 
-def test_three_keys_that_fail_in_a_row_end_a_run() -> None:
+def test_failures_do_not_end_a_run() -> None:
     billing = Billing(lot_with(0, keys=EVERYBODY), broken)
-    assert list(billing.ends(billing.minutes()).values()) == ["failed"] * 3
-    rest = billing.ends(billing.minutes())
-    assert len(rest) == 3  # those whose turn did not come are first
-    assert len(billing.redrive([key_hash(key) for key in EVERYBODY])) == 5  # named: all of them
+    assert list(billing.ends(billing.minutes()).values()) == ["failed"] * 5
 
 
-def test_one_success_makes_every_key_due_at_once() -> None:
+def test_after_a_success_keys_with_the_same_error_are_tried_early() -> None:
     billing = Billing(lot_with(0, keys=("alice", "bob")), broken)
     billing.minutes(130)  # the next tries are up to an hour away
     billing.handler = lambda record: None
     billing.store.park_first(parked_key("carol"), parked(0, "carol"))
-    assert billing.ends(billing.minutes()) == {"carol": "lifted"}
-    assert billing.ends(billing.minutes()) == {"alice": "lifted", "bob": "lifted"}
+    assert billing.ends(billing.minutes()) == dict.fromkeys(("alice", "bob", "carol"), "lifted")
 
 
 def test_others_success_does_not_have_poison_tried_every_minute() -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from shardlane.parking.keys import Hint
 from shardlane.parking.stores import (
     MOST_BEHIND,
     UNTRIED,
@@ -240,10 +241,10 @@ def test_remove_does_not_delete_what_was_parked_since(held: ParkingStore) -> Non
 
 
 def test_a_failure_is_counted(held: ParkingStore) -> None:
-    assert held.note_failure(parked(0), "still broken")
+    assert held.note_failure(parked(0, attempts=4, reason="still broken"))
     assert held.parked(CONSUMER, ALICE) == [parked(0, attempts=4, reason="still broken")]
-    assert not held.note_failure(parked(0, rev="earlier"), "other")
-    assert not held.note_failure(parked(1), "not there")
+    assert not held.note_failure(parked(0, rev="earlier"))
+    assert not held.note_failure(parked(1))
     assert held.parked(CONSUMER, ALICE) == [parked(0, attempts=4, reason="still broken")]
 
 
@@ -266,6 +267,84 @@ def test_every_field_comes_back(with_alice: ParkingStore) -> None:
         whole_event=True,
         source_arn="",
         data=bytes(range(256)),
+        partition_key="",
+        variant=2,
+        digest="d",
+        traceback="t",
+        first_reason="r",
+        first_traceback="f",
+        replaced_ms=5,
     )
     with_alice.park_behind(CONSUMER, ALICE, [record])
     assert with_alice.parked(CONSUMER, ALICE)[1] == record
+
+
+def test_a_page_is_removed_as_a_whole_or_not_at_all(with_alice):
+    with_alice.park_behind(CONSUMER, ALICE, [parked(1), parked(2)])
+    assert not with_alice.remove(parked(0), parked(1, rev="earlier"))
+    assert with_alice.depth(CONSUMER, ALICE) == 3
+    assert with_alice.remove(parked(0), parked(1))
+    assert with_alice.parked(CONSUMER, ALICE) == [parked(2)]
+
+
+def test_overwrite_replaces_only_the_revision_that_was_read(with_alice):
+    new = parked(0, data=b"new", rev="new")
+    assert not with_alice.overwrite(parked(0, rev="earlier"), new)
+    assert not with_alice.overwrite(parked(1), parked(1, rev="new"))
+    assert with_alice.overwrite(parked(0), new)
+    assert with_alice.overwrite(parked(0), new)  # The response was lost.
+    assert with_alice.parked(CONSUMER, ALICE) == [new]
+
+
+def test_taking_the_hold_clears_flowing(held):
+    held.release(replace(HELD, flowing=True))
+    flowing = held.key(CONSUMER, ALICE)
+    assert flowing.flowing
+    assert not held.acquire(flowing, "other", 2_000, 9_000).flowing
+
+
+def test_a_key_can_be_parked_with_a_hold(store):
+    key = parked_key(holder="batch", hold_until_ms=5_000)
+    store.park_first(key, parked(0))
+    assert store.acquire(key, "me", 1_000, 9_000) is None
+    assert store.release(key)
+    assert store.key(CONSUMER, ALICE) == parked_key()
+
+
+def test_keys_are_paged_counted_and_looked_up(store):
+    keys = sorted(map(parked_key, "abcde"), key=lambda key: key.key_hash)
+    for key in keys:
+        store.park_first(key, parked(0, key.key))
+    second = keys[1].key_hash
+    assert store.keys(CONSUMER, 2, second) == keys[2:4]
+    assert store.keys(CONSUMER, 1, second[:6]) == [keys[1]]
+    assert (store.count_keys(CONSUMER), store.count_keys(CONSUMER, 3)) == (5, 3)
+    assert store.find_keys(CONSUMER, [second, ALICE]) == {second: keys[1], ALICE: None}
+
+
+def test_records_are_paged(with_alice):
+    with_alice.park_behind(CONSUMER, ALICE, [parked(1), parked(2)])
+    assert with_alice.parked(CONSUMER, ALICE, 1, parked(0).place) == [parked(1)]
+    assert with_alice.occupant(parked(1, rev="other")) == parked(1)
+    assert with_alice.occupant(parked(3)) is None
+
+
+def test_a_repeated_attempt_token_counts_once(store):
+    assert [store.count_attempt(CONSUMER, ALICE, "1", token) for token in "aab"] == [1, 1, 2]
+    assert store.count_attempt(CONSUMER, ALICE, "2", "c") == 1
+    store.clear_attempts(CONSUMER, ALICE, "1")
+    assert store.count_attempt(CONSUMER, ALICE, "1", "d") == 1
+
+
+def test_hints_list_the_newest_untried_key_and_the_oldest_due_key_first(with_alice):
+    assert with_alice.hints(CONSUMER, 0, 9) == [parked_key().hint]
+    with_alice.delete_hint(parked_key().hint)
+    for level, expected in ((0, [100, 10]), (1, [9, 10])):
+        for time_ms in (10, 100, 9):
+            with_alice.put_hint(Hint(CONSUMER, level, time_ms, ALICE))
+        assert [hint.time_ms for hint in with_alice.hints(CONSUMER, level, 2)] == expected
+
+
+def test_the_sweep_state_belongs_to_one_consumer(store):
+    store.save_sweep_state(CONSUMER, "{}")
+    assert (store.sweep_state(CONSUMER), store.sweep_state("shipping")) == ("{}", "")

@@ -119,7 +119,7 @@ class Settlement:
         with self._lock:
             return dict(self._quotas)
 
-    def begin_attempt(self, record: Record) -> Verdict | None:
+    def begin_attempt(self, record: Record, *, hold_ms: float = 0) -> Verdict | None:
         """Count an attempt that may kill the process. Return None if the handler is to be
         called, or the verdict on a record that has killed it too often."""
         if not self._counts_attempts:
@@ -135,7 +135,7 @@ class Settlement:
         verdict = Verdict(Action.PARK, self.policies.reason(ProcessCrashed()))
         verdict = self._within_limits(record, verdict)
         if verdict.action is Action.PARK:
-            verdict = self._park(record, verdict, crashes, "")
+            verdict = self._park(record, verdict, crashes, "", hold_ms)
         # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
         self.end_attempt(record)
         return verdict
@@ -161,9 +161,15 @@ class Settlement:
         *,
         last: bool = False,
         first_error: Exception | None = None,
+        hold_ms: float = 0,
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
-        the verdict. ``last`` means that there is no time for another attempt."""
+        the verdict. ``last`` means that there is no time for another attempt.
+
+        ``hold_ms`` is for a key with an earlier record whose effects are not durable until the
+        function returns. It keeps redrives away until ``release_holds``. If the function fails
+        instead, the hold lasts while the batch is retried and parks that record in front.
+        """
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
@@ -172,7 +178,14 @@ class Settlement:
             verdict = self._within_limits(record, verdict)
         if verdict.action is not Action.PARK:
             return verdict
-        return self._park(record, verdict, attempts, self.policies.traceback(error, first_error))
+        traceback = self.policies.traceback(error, first_error)
+        return self._park(record, verdict, attempts, traceback, hold_ms)
+
+    def release_holds(self, until_s: float) -> None:
+        """Release the holds from ``hold_ms``. Any that remain at the deadline expire."""
+        if self.lot is not None and self.lot.held:
+            with suppress(ParkingError):
+                self.lot.until(until_s).release_holds()
 
     def _within_limits(self, record: Record, verdict: Verdict) -> Verdict:
         """Return the verdict to park or drop, or ``STOP`` if a limit forbids it."""
@@ -220,7 +233,9 @@ class Settlement:
         reversible = verdict.action is Action.PARK
         return self.credit.spend(_record_id(record), outage=verdict.outage, reversible=reversible)
 
-    def _park(self, record: Record, verdict: Verdict, attempts: int, traceback: str) -> Verdict:
+    def _park(
+        self, record: Record, verdict: Verdict, attempts: int, traceback: str, hold_ms: float
+    ) -> Verdict:
         # Imported here because most functions never park.
         from shardlane.parking.stores import First
 
@@ -229,7 +244,7 @@ class Settlement:
         # records must not overtake this one.
         self.parked_keys.add(record.order_key)
         failure = (verdict.reason, attempts, traceback)
-        if self.lot.park_first(record, *failure) is not First.KEY_IS_PARKED:
+        if self.lot.park_first(record, *failure, hold_ms) is not First.KEY_IS_PARKED:
             return verdict
         if self.lot.park_behind([record], *failure).indexes:
             return verdict

@@ -8,6 +8,7 @@ from typing import Any
 
 from shardlane.errors import RedriveRefused
 from shardlane.parking.events import REDRIVE
+from shardlane.parking.records import place_of
 from shardlane.parking.redrive import Redrive
 from shardlane.record import OURS, RawRecord, Record
 
@@ -31,7 +32,8 @@ class ExternalRedrive(Redrive):
             raise RedriveRefused("the redrive's hold would expire during this invocation")
         # The record comes from the table, because the caller cannot read a split payload.
         heads = lot.call(lot.store.parked, lot.consumer, key.key_hash, 1)
-        if not heads or heads[0].sequence_number != sent.sequence_number:
+        place = place_of(sent.sequence_number, sent.sub_sequence_number)
+        if not (heads and heads[0].place.startswith(place)):
             raise RedriveRefused("the record is not the first parked record of the held key")
         self._head = heads[0]
         return [self._head.record(self._payload(self._head))]

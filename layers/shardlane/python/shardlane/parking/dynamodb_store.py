@@ -259,6 +259,7 @@ def _sweep_id(consumer: str) -> Item:
 
 
 def _key_item(key: ParkedKey) -> Item:
+    hold = {"holder": key.holder, "hold_until": key.hold_until_ms} if key.holder else {}
     return _key_id(key.consumer, key.key_hash) | typed(
         {
             "key": key.key,
@@ -266,6 +267,7 @@ def _key_item(key: ParkedKey) -> Item:
             "ver": key.version,
             "n": key.count,
             "since_ms": key.since_ms,
+            **hold,
         }
     )
 

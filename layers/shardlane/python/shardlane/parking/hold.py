@@ -13,9 +13,6 @@ from shardlane.parking.records import Parked
 from shardlane.parking.selection import move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES
 
-SKEW_MS = 60_000
-"""A hold outlasts its work by this margin, because another machine's clock evaluates it."""
-
 
 class End(Enum):
     """How the redrive of one key ended."""

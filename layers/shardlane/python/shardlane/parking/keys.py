@@ -17,6 +17,8 @@ BUSY_KEY_RECORDS = 1_000
 BUSY_KEY_WAIT_MS = 2 * MINUTE_MS
 """The longest wait for a key with a large backlog, which grows with every minute of delay."""
 MAX_HINT_LEVEL = 6
+SKEW_MS = 60_000
+"""A hold outlasts its work by this margin, because another machine's clock evaluates it."""
 
 
 def key_hash(key: str) -> str:

@@ -11,7 +11,7 @@ from weakref import WeakSet
 from shardlane.clock import Clock
 from shardlane.deprecation import renamed_argument, renamed_attribute, warn_deprecated
 from shardlane.errors import SettingsError, StoreUnavailable
-from shardlane.parking.keys import ParkedKey, key_hash
+from shardlane.parking.keys import SKEW_MS, ParkedKey, key_hash
 from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, new_token, parked_of, place_of
 from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import (
@@ -155,6 +155,8 @@ class OpenLot:
     draw: Callable[[], float]
     owner_check: Callable[[str], OwnerCheck | None] = lambda shard_id: None
     """Returns the condition that the caller holds a shard's lease."""
+    held: list[ParkedKey] = field(default_factory=list)
+    """The keys that ``park_first`` created with a hold."""
     owner: OwnerCheck | None = None  # SHIM
     oldest_ms: int | None = field(default=None, init=False)  # SHIM
 
@@ -214,9 +216,14 @@ class OpenLot:
     def clear_attempts(self, record: Record) -> None:
         self.call(self.store.clear_attempts, *self._attempt_id(record))
 
-    def park_first(self, record: Record, reason: str, attempts: int, traceback: str = "") -> First:
+    def park_first(
+        self, record: Record, reason: str, attempts: int, traceback: str = "", hold_ms: float = 0
+    ) -> First:
         """Park a failed record and its key. Whatever the result, the caller must treat the key as
-        parked; after ``KEY_IS_PARKED`` it must also park the record behind."""
+        parked; after ``KEY_IS_PARKED`` it must also park the record behind.
+
+        With ``hold_ms``, no redrive can take the key for that long, or until ``release_holds``.
+        """
         parked = self.call(self.store.fitted, self._parked(record, reason, attempts, traceback))
         key = ParkedKey(
             consumer=self.consumer,
@@ -225,12 +232,19 @@ class OpenLot:
             since_ms=parked.parked_ms,
             reason=reason,
         )
+        if hold_ms:
+            until_ms = round(key.since_ms + hold_ms + SKEW_MS)
+            self.held.append(key := replace(key, holder=new_token(), hold_until_ms=until_ms))
         result = self.call(self.store.park_first, key, parked, self.owner_check(parked.shard_id))
         if result is First.NOT_OWNER:
             raise LostOwnership(_LOST_LEASE)
         if result is First.ALREADY_PARKED and self._unless_replay(parked) is not None:
             return First.KEY_IS_PARKED
         return result
+
+    def release_holds(self) -> None:
+        while self.held:
+            self.call(self.store.release, self.held.pop())
 
     def park_behind(
         self,

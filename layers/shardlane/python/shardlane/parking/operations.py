@@ -12,8 +12,8 @@ from typing import Any
 
 from shardlane.clock import Clock, SystemClock
 from shardlane.errors import BadRecord
-from shardlane.parking.hold import SKEW_MS, Hold
-from shardlane.parking.keys import UNTRIED, ParkedKey
+from shardlane.parking.hold import Hold
+from shardlane.parking.keys import SKEW_MS, UNTRIED, ParkedKey
 from shardlane.parking.lot import OpenLot, ParkingLot
 from shardlane.parking.records import Parked, new_token
 from shardlane.parking.selection import move_hint

@@ -21,10 +21,10 @@ from shardlane.credit import Credit
 from shardlane.errors import HandlerTimeout, ParkingError, ProcessCrashed, StoreUnavailable
 from shardlane.parking.events import REDRIVE
 from shardlane.parking.events import redrive_event as redrive_event
-from shardlane.parking.hold import SKEW_MS, Hold
 from shardlane.parking.hold import End as End
+from shardlane.parking.hold import Hold
 from shardlane.parking.hold import Redriven as Redriven
-from shardlane.parking.keys import ParkedKey
+from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.lot import OpenLot, ParkingLot
 from shardlane.parking.records import Parked, new_token
 from shardlane.parking.retries import StoreRetries

@@ -1,0 +1,148 @@
+"""Tables, programs and running code of the earlier releases work with the current code."""
+
+import base64
+import hashlib
+import importlib
+import json
+import sys
+
+import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+from shardlane import ParkingLot
+from shardlane.errors import RedriveRefused
+from shardlane.parking.operations import ReplaceResult, read_payload, replace_first
+from shardlane.parking.redrive import redrive_event
+from shardlane.parking.stores import MemoryParkingStore, key_hash
+from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked_key
+from tests.shardlane.parking.released_code import released, released_processor, released_store
+from tests.shardlane.parking.test_dynamodb_parking import items
+from tests.shardlane.parking.test_redrive import Billing, broken, lot_with
+from tests.support.entries import Context, entry
+from tests.support.releases import RELEASES, ROOT
+
+
+def decoded(value):
+    if isinstance(value, str):
+        return base64.b64decode(value)
+    return (value["repeat"].encode() * value["bytes"])[: value["bytes"]]
+
+
+def load(release, store):
+    stored = json.loads((ROOT / f"tests/support/released/stored-{release}.json").read_text())
+    s3 = store._payloads._s3
+    for item in stored["parking_table"]:
+        if "data" in item:
+            item["data"]["B"] = decoded(item["data"]["B"])
+        store._table.client.put_item(TableName=TABLE, Item=item)
+    for each in stored["s3_objects"]:
+        if each["bucket"] not in [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]]:
+            region = {"LocationConstraint": "eu-west-1"}
+            s3.create_bucket(Bucket=each["bucket"], CreateBucketConfiguration=region)
+        s3.put_object(Bucket=each["bucket"], Key=each["key"], Body=decoded(each["body"]))
+    return stored["expected"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_stored_record_comes_back_in_order(release, dynamodb):
+    expected, seen = load(release, dynamodb), []
+    billing = Billing(dynamodb, broken)
+    billing.invoke({"Records": [entry(0, "bob", b"new")]})
+    assert {each["end"] for each in billing.redrive().values()} == {"failed"}
+    billing.handler = seen.append
+    billing.minutes()
+    seen.sort(key=lambda record: record.partition_key)
+    assert seen.pop(3).data == b"new"
+    assert [(each.partition_key, hashlib.sha256(each.data).hexdigest()) for each in seen] == [
+        (each["key"], each["sha256"]) for each in expected
+    ]
+    assert items(dynamodb) == []
+
+
+def test_a_payload_in_s3_can_be_read_and_replaced(dynamodb):
+    load("1cff22f", dynamodb)
+    first, in_s3, _ = dynamodb.parked(CONSUMER, key_hash("bob"))
+    dynamodb.remove(first)
+    assert len(read_payload(dynamodb, in_s3)) == 440_000
+    assert replace_first(dynamodb, in_s3, b"fixed") is ReplaceResult.REPLACED
+    assert read_payload(dynamodb, dynamodb.parked(CONSUMER, key_hash("bob"))[0]) == b"fixed"
+
+
+def old_function(dynamodb, handler):
+    processor = released_processor("1c19683", released_store("1c19683", dynamodb))
+    return lambda event: process_partial_response(event, handler, processor, Context())
+
+
+def test_the_previous_release_redrives_what_the_current_one_parked(dynamodb):
+    payloads, seen = [b"bad", b"x" * 800_000, b"one", b"same place, other payload"], []
+    billing = Billing(dynamodb, broken)
+    for position, data in zip((0, 1, 2, 2), payloads, strict=True):
+        billing.invoke({"Records": [entry(position, "alice", data)]})
+    billing.redrive()
+    old_function(dynamodb, lambda record: seen.append(record.data))(redrive_event([ALICE]))
+    assert seen == payloads
+    assert not {"gate", "lot", "part"} & set(items(dynamodb))
+
+
+def test_a_replay_across_releases_is_parked_once(dynamodb):
+    event = {"Records": [entry(0, "alice", b"bad"), entry(1, "alice", b"x" * 400_000)]}
+    old_function(dynamodb, broken)(event)
+    Billing(dynamodb, broken).invoke(event)
+    assert dynamodb.depth(CONSUMER, ALICE) == 2
+
+
+def test_a_redrive_of_the_previous_release_excludes_a_replacement(dynamodb):
+    Billing(dynamodb, broken).invoke({"Records": [entry(0, "alice")]})
+    (head,), results = dynamodb.parked(CONSUMER, ALICE), []
+    function = old_function(
+        dynamodb, lambda record: results.append(replace_first(dynamodb, head, b"new"))
+    )
+    function(redrive_event())
+    assert results == [ReplaceResult.BUSY]
+
+
+def marked(position, holder="old"):
+    old = released("1cff22f", "parking.redrive_marker")
+    marker = old.RedriveMarker(CONSUMER, ALICE, holder)
+    return {"Records": [old.marked(entry(position, "alice"), marker)]}
+
+
+@pytest.mark.parametrize("decorated", [False, True])
+@pytest.mark.parametrize(("handler", "result"), [(None, "HANDLED"), (broken, "FAILED")])
+def test_the_first_releases_redrive_command_is_served(handler, result, decorated):
+    store = lot_with(0, 1)
+    store.acquire(parked_key(), "old", 0, 10**13)
+    billing = Billing(store, handler)
+    invoke = billing.invoke
+    if decorated:
+        invoke = billing.processor.entrypoint(lambda event, context: billing.invoke(event))
+    sent = released("1cff22f", "parking.lambda_send")._answer(invoke(marked(0)))
+    assert sent.answer.name == result
+    assert billing.handled == ([] if handler else [("alice", 0)])
+    assert store.depth(CONSUMER, ALICE) == 2  # The command deletes the record.
+
+
+@pytest.mark.parametrize(
+    ("position", "holder", "until_ms"), [(0, "other", 10**13), (0, "old", 1), (1, "old", 10**13)]
+)
+def test_that_command_needs_the_hold_and_the_first_record(position, holder, until_ms):
+    store = lot_with(0, 1)
+    store.acquire(parked_key(), "old", 0, until_ms)
+    with pytest.raises(RedriveRefused):
+        Billing(store).invoke(marked(position, holder))
+
+
+def test_the_first_releases_names_work_with_a_warning():
+    sys.modules.pop("shardlane.parking.memory_store", None)
+    with pytest.deprecated_call(match="shardlane.parking.stores"):
+        module = importlib.import_module("shardlane.parking.memory_store")
+    assert module.MemoryParkingStore is MemoryParkingStore
+    store = lot_with(0)
+    with pytest.deprecated_call(match="use key"):
+        assert store.gates(CONSUMER) == [store.gate(CONSUMER, ALICE)] == [parked_key()]
+    with pytest.deprecated_call(match="bucket"):
+        ParkingLot(consumer=CONSUMER, table="lot", bucket="payloads")
+    with pytest.deprecated_call(match="max_parked_keys"):
+        lot = ParkingLot(consumer=CONSUMER, store=store, max_quarantined=7)
+    with pytest.deprecated_call(match="max_parked_keys"):
+        assert lot.max_quarantined == lot.max_parked_keys == 7
