@@ -10,8 +10,10 @@ from shardlane.parking.lot import _OPENED, ParkingLot
 
 @contextmanager
 def without_tables() -> Iterator[None]:
-    """For tests: every lot of this process that names a table has an empty one in memory instead,
-    so that no test touches what a deployed function, or another test, has parked."""
+    """Give every ``ParkingLot`` that names a table an empty in-memory store instead.
+
+    Inside the block, a test cannot touch what a deployed function or another test has parked.
+    """
     before = ParkingLot.stand_ins
     if before is None:
         _OPENED.clear()
@@ -22,7 +24,11 @@ def without_tables() -> Iterator[None]:
         ParkingLot.stand_ins = before
 
 
+def opened_lots() -> list[ParkingLot]:
+    """Return the parking lots that this process has opened."""
+    return list(_OPENED)
+
+
 def parked_lots() -> list[ParkingLot]:
-    """The lots that this process has opened and that have parked keys, for tests that play the
-    redrive schedule."""
-    return [lot for lot in list(_OPENED) if lot.open().keys(lot.consumer, 1)]
+    """Return the opened parking lots that have parked keys."""
+    return [lot for lot in opened_lots() if lot.open().keys(lot.consumer, 1)]
