@@ -6,6 +6,9 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from shardlane_lab.errors import LabError
+from shardlane_lab.incidents.scenarios import INCIDENTS
+
 if TYPE_CHECKING:
     from shardlane_lab.experiment.poison import Policy
     from shardlane_lab.report.poison import PoisonFigures
@@ -16,32 +19,73 @@ FOLDER = "poison"
 def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "poison",
-        help="compare what one poison record does to other keys under each policy",
-        description="One record that cannot be handled, among many keys on a busy shard, in "
-        "virtual time: parked, stopped at, and left to Powertools' BatchProcessor. Prints the "
-        "table; a folder that --out wrote can be given to `report`.",
+        help="Compare how failures affect shardlane and Powertools",
+        description="Simulate a failing key on a busy shard in virtual time, and compare shardlane "
+        "with Powertools' BatchProcessor, with and without bisecting. Use --incident to simulate "
+        "a larger failure instead.",
     )
-    parser.add_argument("--seed", type=int, default=1, help="of keys and waits")
-    parser.add_argument("--out", type=Path, metavar="DIR", help="keep the figures there")
-    parser.add_argument("--svg", type=Path, metavar="FILE", help="write the figure there")
+    add = parser.add_argument
+    add(
+        "--incident",
+        action="append",
+        choices=[*INCIDENTS, "all"],
+        metavar="NAME",
+        help=f"Incident to simulate (repeatable): {', '.join(INCIDENTS)} or all",
+    )
+    add("--seed", type=int, default=1, help="Random seed (default: 1)")
+    add(
+        "--out",
+        type=Path,
+        metavar="DIR",
+        help="Save the results as poison.json, which `report` reads, or as incidents.json",
+    )
+    add("--svg", type=Path, metavar="FILE", help="Save a latency plot (not with --incident)")
+    add("--markdown", action="store_true", help="Print the table as Markdown")
     parser.set_defaults(execute=execute_poison)
 
 
 def execute_poison(given: argparse.Namespace) -> int:
     from shardlane_lab.report.poison import write_poison
-    from shardlane_lab.report.text import text_report
+    from shardlane_lab.report.text import markdown_report, text_report
 
+    if given.incident:
+        return _execute_incidents(given)
     figures = compared(given.seed)
-    print(text_report([], figures))
+    print((markdown_report if given.markdown else text_report)([], figures))
     if given.out is not None:
         write_poison(given.out, figures)
-        print(f"figures: {given.out}")
+        print(f"Results: {given.out}")
     if given.svg is not None:
         from shardlane_lab.report.poison_plots import poison_picture
 
         given.svg.parent.mkdir(parents=True, exist_ok=True)
         given.svg.write_text(poison_picture(figures), encoding="utf-8")
-        print(f"figure:  {given.svg}")
+        print(f"Plot: {given.svg}")
+    return 0
+
+
+def _execute_incidents(given: argparse.Namespace) -> int:
+    from rich.console import Console
+
+    from shardlane_lab.incidents.play import CONSUMERS, play
+    from shardlane_lab.report.incidents import Results, incident_table, write_incidents
+    from shardlane_lab.report.text import markdown_table, text_table
+
+    if given.svg is not None:
+        raise LabError("--svg cannot be combined with --incident")
+    if given.out is not None:
+        given.out.mkdir(parents=True, exist_ok=True)
+    results: Results = {
+        name: {} for name in (INCIDENTS if "all" in given.incident else given.incident)
+    }
+    with Console(stderr=True).status("Simulating …") as status:
+        for name, by_consumer in results.items():
+            for label, consumer in CONSUMERS.items():
+                status.update(f"Simulating {name}: {label} …")
+                by_consumer[label] = play(INCIDENTS[name], consumer, seed=given.seed)
+    print((markdown_table if given.markdown else text_table)(incident_table(results)))
+    if given.out is not None:
+        print(f"Results: {write_incidents(given.out, results, given.seed)}")
     return 0
 
 
@@ -51,9 +95,9 @@ def compared(seed: int = 1) -> PoisonFigures:
 
     from shardlane_lab.report.poison import NAMES, poison_figures
 
-    with Console(stderr=True).status("One poison record among many keys …") as status:
+    with Console(stderr=True).status("Simulating one failing key …") as status:
 
         def say(policy: Policy) -> None:
-            status.update(f"One poison record among many keys: {NAMES[policy]} …")
+            status.update(f"Simulating one failing key: {NAMES[policy]} …")
 
         return poison_figures(seed=seed, on_policy=say)

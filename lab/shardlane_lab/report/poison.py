@@ -1,17 +1,18 @@
-"""What one record that cannot be handled does to the keys around it: the comparison of the
-policies, its file, and what it says. Delays are milliseconds, times seconds."""
+"""The comparison of failure policies for one failing key."""
 
 from __future__ import annotations
 
-import io
 import json
 import random
 from collections.abc import Callable, Sequence
-from contextlib import redirect_stdout
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
+from pydantic import TypeAdapter, ValidationError
+
+from shardlane.tracebacks import validation_summary
+from shardlane_cli.files import read_json
 from shardlane_lab.experiment.poison import (
     REMEDY_RETRIES,
     PoisonRun,
@@ -40,11 +41,11 @@ Dot = tuple[float, float]
 """When a record arrived, and its delay."""
 
 NAMES: dict[Policy, str] = {
-    "none": "without poison",
-    "park": "PARK",
-    "stop": "STOP",
-    "powertools": "Powertools' BatchProcessor",
-    "remedy": "bisect and a queue, too",
+    "none": "No failure",
+    "park": "shardlane, park",
+    "stop": "shardlane, stop",
+    "powertools": "Powertools",
+    "remedy": "Powertools + bisect",
 }
 
 
@@ -64,11 +65,13 @@ class PolicyFigures:
     poison_max_ms: float
     inversions: int
     """Starts of a record while an earlier one of its key had not been handled yet."""
-    given_up: int
+    given_up: int = 0
     """Records that went to the on-failure destination and were never handled."""
-    repeated: int
+    duplicates: int | None = None
+    """Successful handler calls beyond each record's first. None if an older file lacks it."""
+    repeated: int | None = None
     """Records of all keys but the poison one whose effect happened more than once."""
-    most_effects: int
+    most_effects: int | None = None
     """Of one of them."""
     dots: tuple[Dot, ...]
     poison_dots: tuple[Dot, ...]
@@ -83,7 +86,7 @@ class PolicyFigures:
     @property
     def caption(self) -> str:
         times = f"p50 {duration_text(self.p50_ms)}, p99 {duration_text(self.p99_ms)}"
-        return f"{self.keys_held_up} keys held up; the others {times}"
+        return f"{self.keys_held_up} keys delayed; healthy keys: {times}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,8 +107,7 @@ def poison_figures(
     found = []
     for policy in get_args(Policy):
         on_policy(policy)
-        with redirect_stdout(io.StringIO()):  # the processor's own log lines
-            found.append(policy_figures(run_poison(policy, seed=seed, setting=setting)))
+        found.append(policy_figures(run_poison(policy, seed=seed, setting=setting)))
     return PoisonFigures(seed=seed, setting=setting, policies=tuple(found))
 
 
@@ -121,14 +123,15 @@ def policy_figures(run: PoisonRun) -> PolicyFigures:
     }
     return PolicyFigures(
         policy=run.policy,
-        keys=len(worst_ms),
+        keys=len({each.key for each in run.records}),
         held_up=sum(delay_ms >= HELD_UP_MS for delay_ms in worst_ms),
         p50_ms=run.others_delay_ms(50),
         p99_ms=run.others_delay_ms(99),
         max_ms=run.others_delay_ms(100),
-        poison_max_ms=max(run.delays_ms[run.poison_key]),
+        poison_max_ms=max(run.delays_ms.get(run.poison_key, ()), default=0.0),
         inversions=run.inversions,
         given_up=sum(each.done_s is None for each in run.records),
+        duplicates=run.duplicates,
         repeated=sum(each.effects > 1 for each in run.others),
         most_effects=max(each.effects for each in run.others),
         dots=tuple(_thinned(dots[False])),
@@ -155,88 +158,85 @@ def holds_poison(folder: Path) -> bool:
 
 
 def read_poison(folder: Path) -> PoisonFigures:
-    """Raises ``ValueError`` for a damaged file."""
+    """Read a file of any released schema. Raises ``InputError`` or ``ValueError`` if invalid."""
     path = folder / POISON
+    values = read_json(path)
+    if not isinstance(values, dict) or values.get("schema") not in (1, SCHEMA):
+        raise ValueError(f"{path} is not a poison comparison: schema must be 1 or {SCHEMA}")
     try:
-        values: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        if values["schema"] != SCHEMA:
-            raise ValueError("it was written by another version")
-        for each in values["policies"]:
-            for name in ("dots", "poison_dots"):
-                each[name] = tuple((arrival_s, delay_ms) for arrival_s, delay_ms in each[name])
-        return PoisonFigures(
-            seed=values["seed"],
-            setting=PoisonSetting(**values["setting"]),
-            policies=tuple(PolicyFigures(**each) for each in values["policies"]),
-        )
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{path} holds no poison comparison: {error}") from error
+        figures = TypeAdapter(PoisonFigures).validate_python(values)
+    except ValidationError as error:
+        raise ValueError(
+            f"{path} is not a poison comparison: {validation_summary(error)}"
+        ) from None
+    if missing := {"none", "park", "powertools"} - {each.policy for each in figures.policies}:
+        raise ValueError(f"{path} is not a poison comparison: policies lacks {sorted(missing)}")
+    return figures
 
 
-# --- what it says -----------------------------------------------------------------------------
+# --- the text ---------------------------------------------------------------------------------
 
 
 def poison_finding(figures: PoisonFigures) -> str:
-    none, *treated = figures.policies
-    *first, last = (
-        f"{'its own key alone' if each.held_up == 1 else f'{each.keys_held_up} keys'} "
-        f"with {NAMES[each.policy]}"
-        for each in treated
-    )
+    of = {each.policy: each for each in figures.policies}
     return (
-        f"One record that cannot be handled, among {count_text(none.keys)} keys, held up "
-        f"{', '.join(first)} and {last}."
+        f"One bad record delayed {of['park'].keys_held_up} keys with shardlane "
+        f"and {count_text(of['powertools'].held_up)} with Powertools."
     )
 
 
 def poison_harm(figures: PoisonFigures) -> str:
-    """What became of the others' records: of somebody's payment, say."""
     of = {each.policy: each for each in figures.policies}
-    theirs = of["powertools"]
+    theirs, ours = of["powertools"], of["park"]
+    if theirs.repeated is None:
+        return (
+            f"Powertools caused {_count(theirs.duplicates)} duplicates; "
+            f"shardlane caused {_count(ours.duplicates)}."
+        )
     return (
-        f"BatchProcessor handled {count_text(theirs.repeated)} records of other keys again, one of "
-        f"them {theirs.most_effects} times, and with bisect and a queue "
-        f"{count_text(of['remedy'].repeated)}; PARK {count_text(of['park'].repeated)}."
+        f"Powertools processed {_count(theirs.repeated)} healthy records more than once "
+        f"(up to {theirs.most_effects} times); shardlane repeated {_count(ours.repeated)}."
     )
 
 
 def poison_conditions(figures: PoisonFigures) -> str:
     setting = figures.setting
     return (
-        f"One shard, {count_text(setting.keys)} keys, {setting.records_per_s} records a second for "
-        f"{setting.seconds:g} s; from {setting.poison_from_s:g} s the records of one key fail, "
-        f"until the handler is fixed at {setting.fixed_s:g} s. {MAPPING}"
+        f"One shard receives {setting.records_per_s} records per second for {setting.seconds:g} s, "
+        f"spread over {count_text(setting.keys)} keys. The records of one key fail from "
+        f"{setting.poison_from_s:g} s until the fix at {setting.fixed_s:g} s. {MAPPING}"
     )
 
 
 MAPPING = (
-    "The mapping takes partial responses and retries for ever; with bisect and a queue it gives up "
-    f"after {REMEDY_RETRIES} retries."
+    "The mapping retries without limit; with bisect, it discards records to a queue after "
+    f"{REMEDY_RETRIES} retries."
 )
 
 
 def poison_table(figures: PoisonFigures) -> Table:
+    has_total = figures.policies[0].duplicates is not None
     rows = [
         cells(
             NAMES[each.policy],
             f"{count_text(each.held_up)} of {count_text(each.keys)}",
             ms_text(each.p99_ms),
-            *map(count_text, (each.repeated, each.most_effects, each.given_up, each.inversions)),
+            _count(each.duplicates if has_total else each.repeated),
+            *map(count_text, (each.given_up, each.inversions)),
         )
         for each in figures.policies
     ]
     return Table(
         name="poison",
-        title="What one poison record does to everybody else's",
+        title="Effect of one bad record on the other keys",
         columns=(
-            *("treatment", "keys held up", "p99 ms", "done again"),
-            *("worst", "given up", "out of order"),
+            *("consumer", f"keys delayed ≥ {HELD_UP_MS / 1000:.0f} s", "healthy p99 ms"),
+            *("duplicates" if has_total else "repeated records", "discarded", "out of order"),
         ),
         groups=[Group("", "", rows)],
-        note="done again: records of other keys whose effect happened more than once, such as a "
-        "payment that is booked again; worst: how often one of them. given up: sent to the queue, "
-        "never handled. out of order: starts of a record before an earlier one of its key was "
-        f"handled. keys held up: a record waited {HELD_UP_MS / 1000:.0f} s or more. p99 ms: from "
-        "arrival to handled, all keys but the poison one. Virtual time: the processors and the "
-        "mapping's retries are the real code, the handler's time and the service's waits are not.",
+        note="The real processors run against a simulated event source mapping in virtual time.",
     )
+
+
+def _count(value: int | None) -> str:
+    return "n/a" if value is None else count_text(value)

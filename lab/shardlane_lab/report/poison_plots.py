@@ -40,9 +40,6 @@ def _draw_policy(axes: Axes, figures: PoisonFigures, shown: PolicyFigures) -> No
     draw_dots(axes, shown.poison_dots, ALARM, 5.5, alpha=1.0)
 
 
-SHORT_NAMES = ("PARK", "STOP", "BatchProcessor", "… + bisect, queue")
-
-
 @styled()
 def poison_picture(figures: PoisonFigures) -> str:
     """A whole SVG document for a README: light or dark as its reader is, no script, no network."""
@@ -54,18 +51,18 @@ def poison_picture(figures: PoisonFigures) -> str:
         axes = figure.add_axes((left, 74 / height, 188 / width, 200 / height))
         _draw_policy(axes, figures, each)
         axes.tick_params(axis="y", labelleft=not place)
-        axes.set_title(f"{SHORT_NAMES[place]}\n\n", loc="left", fontsize=14, weight="bold", pad=3)
+        axes.set_title(f"{NAMES[each.policy]}\n\n", loc="left", fontsize=14, weight="bold", pad=3)
         harm = (
-            f"{each.keys_held_up} keys held up\n"
-            f"{each.given_up} given up, {each.inversions} out of order"
+            f"{each.keys_held_up} keys delayed\n"
+            f"{each.given_up} discarded, {each.inversions} out of order"
         )
         axes.text(0, 1.04, harm, transform=axes.transAxes, color=MUTED.stand_in)
     said = (
-        "● a record of the poison key",
-        f"● a record of one of {figures.setting.keys - 1:,} other keys",
-        "across: seconds; up: from arrival to handled; lines: the first failure and the fix",
+        "● Records of the failing key",
+        f"● Records of {figures.setting.keys - 1:,} other keys",
+        "Latency by arrival time (s). Dashed lines mark the failure and the fix.",
     )
-    for x, colour, words in zip((54, 229, 446), (ALARM, SERIES[0], MUTED), said, strict=True):
+    for x, colour, words in zip((54, 234, 424), (ALARM, SERIES[0], MUTED), said, strict=True):
         figure.text(x / width, 31 / height, words, color=colour.stand_in)
     figure.text(54 / width, 12 / height, MAPPING, color=MUTED.stand_in)
     drawn = svg(figure, "poison", poison_finding(figures))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import get_args
 
 import pytest
 
+from shardlane_cli.files import InputError
 from shardlane_lab.experiment.poison import HandledRecord, PoisonRun, PoisonSetting, Policy
 from shardlane_lab.report.poison import (
     POISON,
@@ -16,6 +18,7 @@ from shardlane_lab.report.poison import (
     read_poison,
     write_poison,
 )
+from shardlane_lab.report.text import text_report
 from tests.lab.report.poison_by_hand import SETTING
 
 
@@ -79,5 +82,24 @@ def test_a_comparison_comes_back_as_it_was(small: PoisonFigures, tmp_path: Path)
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"schema": 9}', '{"schema": 1, "seed": 1}'])
 def test_a_damaged_file_is_named(text: str, tmp_path: Path) -> None:
     (tmp_path / POISON).write_text(text, encoding="utf-8")
-    with pytest.raises(ValueError, match=r"poison\.json holds no poison comparison"):
+    with pytest.raises((InputError, ValueError), match=r"poison\.json"):
         read_poison(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("schema", "policies", "absent"),
+    [(1, 4, ["given_up", "repeated", "most_effects"]), (2, 5, ["duplicates"])],
+)
+def test_files_of_earlier_releases_open(small, tmp_path, schema, policies, absent):
+    write_poison(tmp_path, small)
+    values = json.loads((tmp_path / POISON).read_text()) | {"schema": schema}
+    values["policies"] = [
+        {name: value for name, value in each.items() if name not in absent}
+        for each in values["policies"][:policies]
+    ]
+    (tmp_path / POISON).write_text(json.dumps(values))
+    figures = read_poison(tmp_path)
+    assert [each.dots for each in figures.policies] == [
+        each.dots for each in small.policies[:policies]
+    ]
+    assert "n/a" not in text_report([], figures)

@@ -1,0 +1,1 @@
+"""Plays failures against a Lambda consumer in virtual time."""

@@ -1,0 +1,87 @@
+"""A Lambda execution environment that runs synchronous code in virtual time.
+
+Each invocation runs on a thread, but only while the event loop waits for it. When the invocation
+has used a slice of virtual time, it pauses until the loop catches up. Batches and scheduled
+redrives therefore overlap as they do in Lambda, and a run is still deterministic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, NoReturn
+
+from shardlane_lab.virtual_time import EPOCH_MS
+
+SLICE_S = 0.05
+
+
+class ProcessKilled(BaseException):
+    """Unwinds the code of an environment whose process has ended."""
+
+
+class ExecutionEnvironment:
+    """One process of a function. It is also the ``Clock`` and the Lambda context of its code."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.is_alive = True
+        self._timeout_s = timeout_s
+        self._now_s = self._resumed_s = self._deadline_s = asyncio.get_running_loop().time()
+        self._paused: SimpleQueue[None] = SimpleQueue()
+        self._resumed: SimpleQueue[None] = SimpleQueue()
+
+    def monotonic_s(self) -> float:
+        return self._now_s
+
+    def wall_ms(self) -> float:
+        return EPOCH_MS + self._now_s * 1_000
+
+    def get_remaining_time_in_millis(self) -> int:
+        return int((self._deadline_s - self._now_s) * 1_000)
+
+    def sleep_s(self, seconds: float) -> None:
+        """Use virtual time. Every effect does this first, so a dead process has no effects."""
+        if not self.is_alive:
+            self.kill()
+        self._now_s = min(self._now_s + seconds, self._deadline_s)
+        if self._now_s - self._resumed_s >= SLICE_S:
+            self._paused.put(None)
+            self._resumed.get()
+            self._resumed_s = self._now_s
+        if not self.is_alive or self._now_s >= self._deadline_s:
+            self.kill()
+
+    def kill(self) -> NoReturn:
+        """End the process, as running out of memory or time does."""
+        self.is_alive = False
+        raise ProcessKilled
+
+    async def invoke(self, call: Callable[[], Any]) -> Any:
+        """Return the result of ``call``, or raise its exception or ``ProcessKilled``."""
+        loop, result = asyncio.get_running_loop(), Future[Any]()
+        self._now_s = self._resumed_s = loop.time()
+        self._deadline_s = self._now_s + self._timeout_s
+        thread = threading.Thread(target=self._run, args=(call, result), daemon=True)
+        thread.start()
+        try:
+            while True:
+                self._paused.get()
+                await asyncio.sleep(self._now_s - loop.time())
+                if result.done():
+                    return result.result()
+                self._resumed.put(None)
+        finally:
+            if not result.done():  # Cancelled by the timeout or by the end of the simulation.
+                self.is_alive = False
+                self._resumed.put(None)
+            thread.join()
+
+    def _run(self, call: Callable[[], Any], result: Future[Any]) -> None:
+        try:
+            result.set_result(call())
+        except BaseException as error:
+            result.set_exception(error)
+        self._paused.put(None)

@@ -1,0 +1,120 @@
+"""Plays one incident against one consumer and measures the result."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shardlane_lab.incidents.environment import ExecutionEnvironment
+from shardlane_lab.incidents.scenarios import BAD, GOOD, HOPELESS, START_S, Incident
+from shardlane_lab.incidents.simulation import (
+    BISECTING_MAPPING,
+    DEFAULT_MAPPING,
+    Consumer,
+    SentRecord,
+    Simulation,
+)
+
+RECOMMENDED = Consumer()
+CONSUMERS: Mapping[str, Consumer] = {
+    "shardlane": RECOMMENDED,
+    "Powertools": Consumer(on_failure=None, mapping=DEFAULT_MAPPING),
+    "Powertools + bisect": Consumer(on_failure=None, mapping=BISECTING_MAPPING),
+}
+MAX_RECOVERY_S = 7_200
+"""A run ends this long after the fix, even if records are still waiting."""
+CAUGHT_UP_S = 3
+"""A consumer has recovered when no recoverable key is parked and no older record is waiting."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IncidentResult:
+    records: int
+    healthy_wait_s: float | None
+    """The longest wait of a healthy key's record, or None if the incident has no healthy key."""
+    first_parked_s: float | None
+    """From the start of the incident until the first key was parked."""
+    first_success_s: float | None
+    """From the fix until the first affected record was handled."""
+    recovery_s: float | None
+    """From the fix until the consumer recovered, or None if it did not."""
+    unhandled: int
+    """Recoverable records that were never handled, including discarded ones."""
+    discarded: int
+    """Records that went to the on-failure destination without having been handled."""
+    duplicates: int
+    out_of_order: int
+    max_parked_keys: int
+    max_parked_per_hour: int
+
+
+def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1) -> IncidentResult:
+    fixed_s, rate = START_S + incident.fixed_s, incident.records_per_s
+
+    def fault(record: SentRecord, environment: ExecutionEnvironment) -> None:
+        failing = (HOPELESS, BAD) if environment.monotonic_s() < fixed_s else HOPELESS
+        if record.key.startswith(failing):
+            incident.fail(environment)
+
+    with Simulation(consumer, fault, seed=seed) as simulation:
+        for _ in range(START_S):
+            simulation.put(["warm-up"] * 10)
+            simulation.run(1)
+        backlog, recovery_s = _Backlog(simulation), None
+        for second in range(round(incident.fixed_s) + MAX_RECOVERY_S):
+            if second < incident.traffic_s and recovery_s is None:
+                simulation.put([incident.key_of(second * rate + n) for n in range(rate)])
+            simulation.run(1)
+            if recovery_s is None and simulation.now_s >= fixed_s and backlog.within(CAUGHT_UP_S):
+                recovery_s = simulation.now_s - fixed_s
+            if recovery_s is not None and backlog.within(0):
+                break
+        return _result(simulation, fixed_s, recovery_s)
+
+
+class _Backlog:
+    """Tracks the oldest record that can still be handled."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._oldest = 0
+        self._hopeless: set[str] = set()
+
+    def within(self, seconds: float) -> bool:
+        simulation = self._simulation
+        while self._oldest < len(simulation.records):
+            record = simulation.records[self._oldest]
+            if record.key.startswith(HOPELESS):
+                self._hopeless.add(record.key)
+            elif record.done_s is None and not record.discarded:
+                if simulation.now_s - record.arrival_s > seconds:
+                    return False
+                break
+            self._oldest += 1
+        return simulation.parked_keys <= len(self._hopeless)
+
+
+def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) -> IncidentResult:
+    records, parked_s = simulation.records, sorted(simulation.parked_at_s)
+    unhandled = [each for each in records if each.done_s is None]
+    waits_s = (
+        (each.done_s or simulation.now_s) - each.arrival_s
+        for each in records
+        if each.key.startswith(GOOD) and (each.done_s or not each.discarded)
+    )
+    successes_s = (each.done_s - fixed_s for each in records if each.done_s and BAD in each.key)
+    per_hour = (bisect_left(parked_s, at_s + 3_600) - n for n, at_s in enumerate(parked_s))
+    return IncidentResult(
+        records=len(records),
+        healthy_wait_s=max(waits_s, default=None),
+        first_parked_s=parked_s[0] - START_S if parked_s else None,
+        first_success_s=min(successes_s, default=None),
+        recovery_s=recovery_s,
+        unhandled=sum(not each.key.startswith(HOPELESS) for each in unhandled),
+        discarded=sum(each.discarded for each in unhandled),
+        duplicates=sum(max(0, each.effects - 1) for each in records),
+        out_of_order=simulation.inversions,
+        max_parked_keys=simulation.max_parked_keys,
+        max_parked_per_hour=max(per_hour, default=0),
+    )

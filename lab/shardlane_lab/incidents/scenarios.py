@@ -1,0 +1,146 @@
+"""The incidents that ``shardlane-lab poison --incident`` plays.
+
+The prefix of a partition key gives its role. ``BAD`` keys fail until the fix, ``HOPELESS`` keys
+always fail, and ``GOOD`` keys never fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from shardlane_lab.incidents.environment import ExecutionEnvironment
+
+GOOD, BAD, HOPELESS = "good", "bad", "hopeless"
+START_S = 10
+"""Every incident begins after this much healthy traffic."""
+
+
+def reject(environment: ExecutionEnvironment) -> None:
+    raise ValueError("unknown schema version")
+
+
+def refuse_connection(environment: ExecutionEnvironment) -> None:
+    raise ConnectionRefusedError("connection refused")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Incident:
+    """Traffic and its failure. Times are seconds since ``START_S``."""
+
+    title: str
+    records_per_s: int
+    key_of: Callable[[int], str]
+    """Returns the partition key of record 0, 1, 2 …"""
+    traffic_s: float
+    """The time at which the traffic ends, unless the consumer has recovered earlier."""
+    fixed_s: float
+    fail: Callable[[ExecutionEnvironment], None] = reject
+
+
+def bad_records(one_in: int = 1_000, seconds: int = 1_200) -> Incident:
+    return Incident(
+        title=f"1 in {one_in:,} records is invalid",
+        records_per_s=100,
+        key_of=lambda n: f"{BAD if n % one_in == one_in // 3 else GOOD}-{n}",
+        traffic_s=seconds,
+        fixed_s=seconds,
+    )
+
+
+def bad_release(keys: int = 5_000, fixed_s: int = 3_600) -> Incident:
+    return Incident(
+        title=f"A producer release breaks {keys:,} keys",
+        records_per_s=100,
+        key_of=lambda n: f"{GOOD if n % 5 else BAD}-{n}",
+        traffic_s=keys / 20,
+        fixed_s=fixed_s,
+    )
+
+
+def downstream_timeout(timeout_s: float = 10, seconds: int = 600) -> Incident:
+    def time_out(environment: ExecutionEnvironment) -> None:
+        environment.sleep_s(timeout_s)
+        raise TimeoutError("read timed out")
+
+    return Incident(
+        title=f"One record times out after {timeout_s:g} s",
+        records_per_s=100,
+        key_of=lambda n: BAD if n == 50 else f"{GOOD}-{n % 1_000}",
+        traffic_s=120,
+        fixed_s=seconds,
+        fail=time_out,
+    )
+
+
+def tenant_down(seconds: int = 3_600) -> Incident:
+    return Incident(
+        title="The endpoint of 1 tenant in 20 is down",
+        records_per_s=10,
+        key_of=lambda n: BAD if n % 20 == 3 else f"{GOOD}-{n % 20}",
+        traffic_s=seconds + 60,
+        fixed_s=seconds,
+        fail=refuse_connection,
+    )
+
+
+def database_down(seconds: int = 3_600, records_per_s: int = 5) -> Incident:
+    return Incident(
+        title="The database is down for all keys",
+        records_per_s=records_per_s,
+        key_of=lambda n: f"{BAD}-{n % 1_000}",
+        traffic_s=seconds + 60,
+        fixed_s=seconds,
+        fail=refuse_connection,
+    )
+
+
+def crash(seconds: int = 600) -> Incident:
+    return Incident(
+        title="One key's records kill the process",
+        records_per_s=100,
+        key_of=lambda n: BAD if n % 1_000 == 50 else f"{GOOD}-{n % 1_000}",
+        traffic_s=120,
+        fixed_s=seconds,
+        fail=lambda environment: environment.kill(),
+    )
+
+
+def hot_key(records_per_s: int = 500, seconds: int = 60) -> Incident:
+    total = records_per_s + 1
+    return Incident(
+        title=f"A failing key receives {records_per_s} records/s",
+        records_per_s=total,
+        key_of=lambda n: BAD if n % total else f"{GOOD}-{n}",
+        traffic_s=seconds + 330,
+        fixed_s=seconds,
+    )
+
+
+def hopeless_keys(keys: int = 1_000, fixed_after_s: int = 30) -> Incident:
+    def key_of(n: int) -> str:
+        if n == 2 * keys:
+            return BAD
+        return f"{HOPELESS if n % 2 and n < 2 * keys else GOOD}-{n}"
+
+    return Incident(
+        title=f"One key is fixed while {keys:,} keep failing",
+        records_per_s=20,
+        key_of=key_of,
+        traffic_s=keys / 10 + 1,
+        fixed_s=keys / 10 + fixed_after_s,
+    )
+
+
+INCIDENTS: Mapping[str, Incident] = {
+    "bad-records": bad_records(),
+    "bad-release": bad_release(),
+    "timeout": downstream_timeout(),
+    "tenant-down": tenant_down(),
+    "database-down": database_down(),
+    "crash": crash(),
+    "hot-key": hot_key(),
+    "hopeless-keys": hopeless_keys(),
+}

@@ -1,0 +1,62 @@
+"""Presents the results of simulated incidents."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+
+from shardlane_lab.incidents.play import IncidentResult
+from shardlane_lab.incidents.scenarios import INCIDENTS
+from shardlane_lab.incidents.simulation import BISECT_RETRIES
+from shardlane_lab.report.tables import Group, Row, Table, cells
+from shardlane_lab.report.words import count_text
+
+Results = dict[str, dict[str, IncidentResult]]
+"""By incident name, then by consumer."""
+
+
+def incident_table(results: Results) -> Table:
+    groups = [
+        Group(
+            f"{INCIDENTS[name].title}; fixed after {_duration(INCIDENTS[name].fixed_s)}",
+            f"{name}, {INCIDENTS[name].records_per_s} records/s",
+            [_row(label, result) for label, result in by_consumer.items()],
+        )
+        for name, by_consumer in results.items()
+    ]
+    return Table(
+        name="incidents",
+        title="Simulated incidents on one shard",
+        columns=(
+            *("consumer", "healthy keys wait", "recovery", "parked keys"),
+            *("discarded", "duplicates", "out of order"),
+        ),
+        groups=groups,
+        note="Waits and parked keys are maximums. Recovery is the time from the fix until no "
+        "recoverable record is waiting. Powertools retries without limit; with bisect, the mapping "
+        f"discards records to a queue after {BISECT_RETRIES} retries.",
+    )
+
+
+def write_incidents(folder: Path, results: Results, seed: int) -> Path:
+    path = folder / "incidents.json"
+    text = json.dumps({"seed": seed, "incidents": results}, default=asdict, indent=2)
+    path.write_text(text + "\n", encoding="utf-8")
+    return path
+
+
+def _row(label: str, result: IncidentResult) -> Row:
+    wait = "n/a" if result.healthy_wait_s is None else _duration(result.healthy_wait_s)
+    if result.recovery_s is None:
+        wait, recovery = wait if wait == "n/a" else f"≥ {wait}", "blocked"
+    else:
+        recovery = _duration(result.recovery_s)
+    counts = (result.max_parked_keys, result.discarded, result.duplicates, result.out_of_order)
+    return cells(label, wait, recovery, *map(count_text, counts))
+
+
+def _duration(seconds: float) -> str:
+    if seconds >= 180:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds:.{1 if seconds < 10 else 0}f} s"

@@ -1,0 +1,37 @@
+import json
+import threading
+
+import pytest
+
+from shardlane_lab.cli.main import main
+from shardlane_lab.incidents import scenarios
+from shardlane_lab.incidents.play import CONSUMERS
+from shardlane_lab.incidents.simulation import Simulation
+
+
+def test_an_incident_is_played_against_all_three_consumers(monkeypatch, tmp_path, capsys):
+    monkeypatch.setitem(scenarios.INCIDENTS, "tenant-down", scenarios.tenant_down(40))
+    assert main(["poison", "--incident", "tenant-down", "--out", str(tmp_path)]) == 0
+    assert "Powertools + bisect" in capsys.readouterr().out
+    results = json.loads((tmp_path / "incidents.json").read_text())["incidents"]["tenant-down"]
+    ours, retrying, bisecting = results.values()
+    assert ours["healthy_wait_s"] < 2
+    assert retrying["healthy_wait_s"] > 35
+    assert retrying["duplicates"] > 0
+    assert bisecting["unhandled"] == bisecting["discarded"] > 0
+    assert bisecting["out_of_order"] > 0
+
+
+def test_incidents_have_no_plot(tmp_path, capsys):
+    assert main(["poison", "--incident", "all", "--svg", str(tmp_path / "plot.svg")]) == 2
+    assert "--svg cannot be combined with --incident" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("consumer", CONSUMERS.values(), ids=CONSUMERS)
+def test_an_invocation_that_times_out_has_no_effect_and_leaves_no_thread(consumer):
+    before = set(threading.enumerate())
+    with Simulation(consumer, lambda record, environment: environment.sleep_s(31)) as simulation:
+        simulation.put(["key"])
+        simulation.run(45)
+    assert (simulation.records[0].calls, simulation.records[0].effects) == (2, 0)
+    assert set(threading.enumerate()) <= before
