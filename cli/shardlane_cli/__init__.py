@@ -1,1 +1,1 @@
-"""The command line ``shardlane``: what is stuck, why, and how to get it moving again."""
+"""The ``shardlane`` command, which diagnoses, repairs and runs Kinesis consumers."""

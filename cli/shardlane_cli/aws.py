@@ -5,36 +5,45 @@ from __future__ import annotations
 import argparse
 import json
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Any
+from functools import lru_cache
+from typing import Any, TypeVar
 
 import boto3
 from botocore import exceptions as aws
 from botocore.config import Config
 
 from shardlane.errors import ParkingError, ShardlaneError
-from shardlane.record import RawRecord
+from shardlane.record import OURS, RawRecord
+from shardlane_cli.text import option_words
+
+T = TypeVar("T")
 
 ANSWER_WAIT_S = 15
 """Waited beyond a function's own time-out: cold start and way back."""
 _HINTS: dict[type[Exception], str] = {
-    aws.NoCredentialsError: "no credentials found: sign in, set AWS_PROFILE, or give --profile",
-    aws.NoRegionError: "no region: set AWS_REGION or give --region",
+    aws.NoCredentialsError: "no credentials found: sign in, set AWS_PROFILE, or pass --profile",
+    aws.NoRegionError: "no Region is configured: set AWS_REGION or pass --region",
 }
 
 
 def add_account(parser: argparse.ArgumentParser) -> None:
-    account = parser.add_argument_group(
-        "account", "default: what the environment and the AWS configuration say"
-    )
-    account.add_argument("--region", metavar="REGION")
-    account.add_argument("--profile", metavar="NAME")
-    account.add_argument(
+    add = parser.add_argument_group(
+        "AWS options", "Defaults come from the environment and your AWS configuration."
+    ).add_argument
+    add("--region", metavar="REGION", help="AWS Region")
+    add("--profile", metavar="NAME", help="named profile from your AWS configuration")
+    add(
         "--endpoint-url",
         metavar="URL",
-        help="of every service; AWS_ENDPOINT_URL and AWS_ENDPOINT_URL_<SERVICE> are heeded too",
+        help="endpoint for all AWS services; overrides the AWS_ENDPOINT_URL variables",
     )
+
+
+def account_words(given: argparse.Namespace) -> list[str]:
+    """Returns the options that make a suggested command reach the same account."""
+    return option_words(region=given.region, profile=given.profile, endpoint_url=given.endpoint_url)
 
 
 class Clients:
@@ -90,6 +99,16 @@ def explained() -> Iterator[None]:
         raise ShardlaneError(explanation(error)) from error
 
 
+def read_optional(problems: list[str], what: str, default: T, read: Callable[[], T]) -> T:
+    """Returns the result of ``read``. If it fails, notes why and returns ``default``."""
+    try:
+        with explained():
+            return read()
+    except ShardlaneError as error:
+        problems.append(f"{what}: {error}")
+        return default
+
+
 def explanation(error: Exception) -> str:
     """One line, without request ids and never with a credential."""
     if isinstance(error, aws.ClientError):
@@ -107,7 +126,7 @@ def _origin(error: Exception) -> str:
     url = error.kwargs["endpoint_url"] if isinstance(error, aws.EndpointConnectionError) else ""
     for name, value in os.environ.items():
         if name.startswith("AWS_ENDPOINT_URL") and value and url.startswith(value):
-            return f" from {name}. If it was a local stack that has ended, open a new terminal"
+            return f" from {name}. If that local stack has stopped, open a new terminal"
     return ""
 
 
@@ -115,6 +134,7 @@ def code_of(error: aws.ClientError) -> str:
     return str(error.response.get("Error", {}).get("Code", ""))
 
 
+@lru_cache(maxsize=32)  # Lambda allows few control plane calls per second
 def function_timeout_s(clients: Clients, function: str) -> int:
     return int(clients("lambda").get_function_configuration(FunctionName=function)["Timeout"])
 
@@ -130,8 +150,15 @@ def invoke(clients: Clients, function: str, records: Sequence[RawRecord]) -> Any
     if "FunctionError" in answer:
         details = payload if isinstance(payload, dict) else {}
         kind = details.get("errorType", "FunctionError")
-        raise FunctionFailed(f"{kind}: {details.get('errorMessage', '')}"[:300])
+        message = f"{kind}: {details.get('errorMessage', '')}"
+        raise FunctionFailed(message if len(message) <= 300 else f"{message[:299]}…")
     return payload
+
+
+def redrive_report(response: Any) -> dict[str, Any] | None:
+    """Returns the part of a function's response that describes a redrive."""
+    ours = response.get(OURS) if isinstance(response, dict) else None
+    return ours.get("redrive") if isinstance(ours, dict) else None
 
 
 class FunctionFailed(ShardlaneError):

@@ -5,10 +5,7 @@ Pure. What is inferred says so; what is not known is not guessed. ``diagnose`` i
 
 from __future__ import annotations
 
-import json
-import re
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from collections.abc import Mapping as Fields
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -16,134 +13,18 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from shardlane.record import Record
+from shardlane_cli.function_log import LOGGED_MS, Failing, Logged
+from shardlane_cli.lot import MAX_COUNTED_KEYS
 from shardlane_cli.mappings import INFINITE, PERIOD_S, Counted, Mapping, Point, Series
+from shardlane_cli.terminal import counted
 
 PERIOD_MS = PERIOD_S * 1000
 LATE_MS = 60_000
 """Above what a mapping needs for its own polling, window and one slow batch."""
-SLOW_MS = 10_000
-"""Above what most mappings are late for a moment."""
 FRESH_MS = 10 * 60_000
 """CloudWatch shows a metric minutes after it was measured."""
 RECENT_MS = 5 * 60_000
 """A mapping that fails tries again within this, whatever pause it makes between its retries."""
-
-
-# --- what a function's log says ---------------------------------------------------------------
-
-FILTER_PATTERN = '?"records failed" ?"was started" ?"[ERROR]" ?"Task timed out"'
-"""For ``FilterLogEvents``: any of these. What comes back is read strictly, so that a service that
-does not filter costs time and nothing else."""
-ENDED_PATTERN = '?"REPORT RequestId" ?"platform.report"'
-"""The runtime's own line at the end of each invocation, as text or JSON."""
-LOGGED_MS = 15_000
-"""A line is nearly always found in the log within this."""
-_FAILED = re.compile(
-    r"\d+ of \d+ records failed[^;]*; the first: (?P<sequence_number>\d{20,}) (?P<reason>[^;\n]*)"
-)
-_NOT_STARTED = re.compile(r"none of \d+ records was started: (?P<reason>.+)")
-_ERROR = re.compile(r"^\[ERROR\]\s+(?:\S+Z\s+\S+\s+)?(?P<kind>[A-Za-z_][\w.]*)")
-
-
-class Line(NamedTuple):
-    at_ms: int
-    text: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failing:
-    """What the log says about one record that fails invocation after invocation."""
-
-    sequence_number: str
-    first_ms: int
-    last_ms: int
-    invocations: int = 1
-    longest_gap_ms: int = 0
-    """Between two of its lines: how long the mapping pauses before it tries again."""
-    attempts: int | None
-    """Of the handler, if the lines say them all."""
-    reason: str
-
-    @property
-    def due_ms(self) -> int:
-        """By when its next failure is in the log: pauses grow by a factor of two at most."""
-        return self.last_ms + 2 * self.longest_gap_ms + LOGGED_MS
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Logged:
-    failing: tuple[Failing, ...] = ()
-    """By the time of their last line."""
-    not_started: str | None = None
-    """Why the processor last started nothing at all."""
-    errors: tuple[tuple[str, int], ...] = ()
-    """Kinds of errors that invocations ended with, and how often. A message may hold a payload."""
-
-
-def logged(lines: Iterable[Line]) -> Logged:
-    """From ``KeyedBatchProcessor``'s lines, one an invocation, as JSON or text, and from the
-    runtime's own about errors and time-outs, in whatever order they come."""
-    failing: dict[str, Failing] = {}
-    errors: Counter[str] = Counter()
-    not_started = None
-    for at_ms, text in sorted(lines):
-        fields = _json(text)
-        message = str(fields.get("message", "")) if fields else text
-        if seen := _failing(at_ms, fields, message):
-            failing[seen.sequence_number] = _added(failing.get(seen.sequence_number), seen)
-        elif found := _NOT_STARTED.search(message):
-            not_started = found["reason"].strip()[:300]
-        elif "Task timed out after " in text:
-            errors["time-out"] += 1
-        elif found := _ERROR.match(text):
-            errors[found["kind"]] += 1
-    return Logged(
-        failing=tuple(sorted(failing.values(), key=lambda each: each.last_ms)),
-        not_started=not_started,
-        errors=tuple(errors.most_common()),
-    )
-
-
-def _failing(at_ms: int, fields: dict[str, Any], message: str) -> Failing | None:
-    """Failures that were parked or dropped hold up no shard: the line names no first unsettled."""
-    ours = fields.get("shardlane")
-    if isinstance(ours, dict):
-        number = ours.get("first_unsettled")
-        failures = [each for each in ours.get("failures") or () if number is not None]
-        named = next((each for each in failures if each.get("sequence_number") == number), None)
-    else:
-        found = _FAILED.search(message)
-        named = found.groupdict() if found else None
-    if named is None:
-        return None
-    return Failing(
-        sequence_number=str(named["sequence_number"]),
-        first_ms=at_ms,
-        last_ms=at_ms,
-        attempts=named.get("attempts"),
-        reason=str(named.get("reason", "")).strip()[:300],
-    )
-
-
-def _added(before: Failing | None, now: Failing) -> Failing:
-    if before is None:
-        return now
-    known = before.attempts is not None and now.attempts is not None
-    return replace(
-        now,
-        first_ms=before.first_ms,
-        invocations=before.invocations + 1,
-        longest_gap_ms=max(before.longest_gap_ms, now.last_ms - before.last_ms),
-        attempts=(before.attempts or 0) + (now.attempts or 0) if known else None,
-    )
-
-
-def _json(text: str) -> dict[str, Any]:
-    try:
-        fields = json.loads(text) if text.lstrip().startswith("{") else None
-    except ValueError:
-        return {}
-    return fields if isinstance(fields, dict) else {}
 
 
 def still_failing(found: Logged, *, stands: bool, now_ms: float) -> list[Failing]:
@@ -207,8 +88,8 @@ def find_standstill(ages: Series, now_ms: float) -> Standstill | None:
 
 
 class Held(NamedTuple):
-    """A record that holds up its shard. Without ``failing`` it was found by the age alone, and is
-    the first record of a batch in which any may be the one that fails."""
+    """A record that blocks its shard. Without ``failing``, it was located by iterator age alone,
+    and the failing record may be before or after it in the same batch."""
 
     record: Record
     failing: Failing | None = None
@@ -224,7 +105,7 @@ class Facts:
     stream: Fields[str, Any] = field(default_factory=dict)
     """As DescribeStreamSummary answers."""
     counted: Counted = field(default_factory=dict)
-    logged: Logged = Logged()
+    logged: Logged = field(default_factory=Logged)
     standstill: Standstill | None = None
     invoked: tuple[int, ...] = ()
     """When invocations ended since the mapping stands still, as the log says."""
@@ -289,7 +170,7 @@ def diagnose(facts: Facts, now_ms: float) -> Finding:
     unwell = (Status.BLOCKED, Status.LOOKS_BLOCKED, Status.BEHIND)
     if status in unwell and _has_got_through(facts, age, now_ms):
         status = Status.RECOVERING
-        notes = ("what failed has not failed again: it has probably got through", *notes)
+        notes = ("the failure has not recurred, so the record has probably succeeded", *notes)
     return Finding(facts=facts, status=status, age=age, notes=notes)
 
 
@@ -348,10 +229,7 @@ def _status(facts: Facts, age: Point | None, now_ms: float) -> Status:
     errors = facts.total("Errors", recent_ms)
     if facts.standstill or 0 < facts.total("Invocations", recent_ms) <= errors:
         return Status.LOOKS_BLOCKED
-    # A poll that finds nothing counts as a sample of 0; no sample at all is a dead mapping.
-    metrics = ("PolledEventCount", "IncomingRecords", "Invocations")
-    polls = [each for each in facts.counted.get("PolledEventCount", ()) if each.at_ms >= fresh_ms]
-    if mapping.event_counts and not polls and any(facts.counted.get(each) for each in metrics):
+    if _has_stopped_reading(facts, fresh_ms):
         return Status.NOT_POLLING
     if age is not None and _is_too_early(facts.counted["IteratorAge"], now_ms):
         return Status.TOO_EARLY
@@ -361,6 +239,23 @@ def _status(facts: Facts, age: Point | None, now_ms: float) -> Status:
         return Status.MOVING
     blind = any("CloudWatch" in each for each in facts.unread)
     return Status.UNKNOWN if blind or facts.total("IncomingRecords", fresh_ms) else Status.IDLE
+
+
+def _has_stopped_reading(facts: Facts, since_ms: float) -> bool:
+    """Even an idle mapping polls or subscribes, so a metric without any sample means it stopped."""
+    mapping = facts.mapping
+    if mapping.consumer is None:
+        metric, is_published = "PolledEventCount", mapping.event_counts
+    elif facts.total("Invocations", since_ms) and facts.callers == 1:
+        return False
+    else:
+        # AWS does not document PolledEventCount for an idle enhanced fan-out mapping.
+        metric, is_published = "SubscribeToShard.Success", not mapping.cross_account
+    has_metrics = any(
+        facts.counted.get(each) for each in (metric, "IncomingRecords", "Invocations")
+    )
+    is_recent = any(each.at_ms >= since_ms for each in facts.counted.get(metric, ()))
+    return is_published and has_metrics and not is_recent
 
 
 def _is_too_early(ages: Series, now_ms: float) -> bool:
@@ -382,38 +277,39 @@ def _notes(facts: Facts) -> Iterator[str]:
     mapping, minutes = facts.mapping, facts.window_ms // 60_000
     yield from _given_up(facts)
     if mapping.last_result.startswith("PROBLEM"):
-        yield f"Lambda says: {mapping.last_result}"
+        yield f"last processing result: {mapping.last_result}"
     for metric, what in (
-        ("DestinationDeliveryFailures", "failures to reach the on-failure destination: lost"),
-        ("Throttles", "invocations of the function throttled"),
-        ("Errors", "invocations of the function failed"),
-        ("ReadProvisionedThroughputExceeded", "reads of the stream throttled"),
+        ("DestinationDeliveryFailures", "failed deliveries to the on-failure destination"),
+        ("Throttles", "throttled invocations"),
+        ("Errors", "failed invocations"),
+        ("ReadProvisionedThroughputExceeded", "throttled stream reads"),
     ):
         if total := facts.total(metric):
-            yield f"{total:.0f} {what} in the last {minutes} min"
+            yield f"{what} in the last {minutes} min: {total:,.0f}"
     if facts.parked_keys:
-        yield f"parked keys: {facts.parked_keys} (shardlane parked --function {mapping.function})"
+        more = " or more" if facts.parked_keys >= MAX_COUNTED_KEYS else ""
+        yield f"parked keys: {facts.parked_keys:,}{more}"
     if facts.callers > 1:
         yield (
-            f"{facts.callers} mappings of this stream call {mapping.function}: its log and its "
-            "metrics are of all of them"
+            f"{facts.callers} mappings invoke {mapping.function}, so its logs and "
+            "metrics cover all of them"
         )
     if facts.logged.errors:
         kinds = ", ".join(f"{kind} ({count})" for kind, count in facts.logged.errors[:3])
         yield f"errors in the log: {kinds}"
     if facts.logged.not_started:
-        yield f"the processor started nothing: {facts.logged.not_started}"
+        yield f"the processor could not start a batch: {facts.logged.not_started}"
 
 
 def _given_up(facts: Facts) -> Iterator[str]:
     """What a mapping has passed by already, as far as anybody counts it."""
     mapping, within = facts.mapping, f"in the last {facts.window_ms // 60_000} min"
     for metric, where in (
-        ("DroppedEventCount", "dropped"),
+        ("DroppedEventCount", "discarded"),
         ("OnFailureDestinationDeliveredEventCount", "sent to the on-failure destination"),
     ):
         if total := facts.total(metric):
-            yield f"{total:.0f} records given up and {where} {within}"
+            yield f"{counted(round(total), 'record')} {where} {within}"
     if mapping.retries != INFINITE:
         yield from _not_counted(facts, within)
     if facts.waiting:
@@ -425,154 +321,11 @@ def _not_counted(facts: Facts, within: str) -> Iterator[str]:
     mapping, held = facts.mapping, [each.failing for each in facts.held]
     for each in facts.logged.failing:
         if each.invocations > mapping.retries and each not in held:
-            yield f"record {each.sequence_number} was given up {within}: {each.reason}"
+            yield f"record {each.sequence_number} was discarded {within}: {each.reason}"
     batches = int(facts.total("Errors") // (mapping.retries + 1))
-    lost = "" if mapping.on_failure else " and dropped without a message"
+    lost = "" if mapping.on_failure else " and lost"
     if batches and not mapping.event_counts:
         yield (
-            f"about {batches} batches given up{lost} {within}, by the failed invocations and "
-            f"{mapping.retries} retries each"
+            f"batches discarded{lost} {within}: about {batches} (estimated from failed "
+            f"invocations, at {mapping.retries} retries per batch)"
         )
-
-
-# --- what happens next, and what to do --------------------------------------------------------
-
-
-class Prospect(NamedTuple):
-    """What happens if nobody does anything (source: "How Lambda processes records from Amazon
-    Kinesis Data Streams", Lambda developer guide)."""
-
-    next: tuple[str, ...]
-    gives_up_ms: int | None
-    """When the age limit ends it, if there is one and the record's arrival is known."""
-    lost_ms: int | None
-    """From when on records expire unread, unless the mapping gives the batch up before that."""
-
-
-def prospect(facts: Facts, arrival_ms: float | None) -> Prospect:
-    """``arrival_ms``: of the record at which the mapping stands, if that is known."""
-    mapping, hours = facts.mapping, facts.stream.get("RetentionPeriodHours", 24)
-    expires_ms = gives_up_ms = None
-    if arrival_ms is not None:
-        expires_ms = round(arrival_ms) + hours * 3_600_000
-        if mapping.age_s != INFINITE:
-            gives_up_ms = round(arrival_ms) + mapping.age_s * 1000
-    outlives = gives_up_ms is None or expires_ms is None or gives_up_ms >= expires_ms
-    lost_ms = expires_ms if outlives and mapping.retries == INFINITE else None
-    return Prospect((*_retries(mapping), _end(mapping, hours)), gives_up_ms, lost_ms)
-
-
-def _retries(mapping: Mapping) -> Iterator[str]:
-    bounds = [f"up to {mapping.retries} times"] if mapping.retries != INFINITE else []
-    bounds += [f"until a record is {mapping.age_s} s old"] if mapping.age_s != INFINITE else []
-    reported = "from the first record that the function reported as failed,"
-    what = reported if mapping.partial else "the whole batch"
-    how = " or ".join(bounds) or "without end: neither retries nor age are bounded"
-    yield f"Lambda retries {what} {how}."
-    if mapping.bisect:
-        where = "at that record" if mapping.partial else "in halves"
-        yield f"A batch that fails is split {where}, which uses up no retry."
-
-
-def _end(mapping: Mapping, retention_hours: int) -> str:
-    if mapping.is_endless:
-        return (
-            f"The shard waits until the records expire, {retention_hours} h after their arrival; "
-            "those that expire are lost without a message."
-        )
-    if mapping.on_failure is None:
-        return "Then the batch is dropped without a message: there is no on-failure destination."
-    if ":s3:::" in mapping.on_failure:
-        return (
-            f"Then the batch goes to {mapping.on_failure}, with its payload, and reading goes on."
-        )
-    return (
-        f"Then a message about the batch goes to {mapping.on_failure}, without its payload, and "
-        "reading goes on; the records can be read again while retention lasts."
-    )
-
-
-Advice = tuple[str, str]
-"""What to do, and the command for it if there is one."""
-_ADVICE: dict[Status, Advice] = {
-    Status.DISABLED: (
-        "go on where it stopped, if that has not expired",
-        "aws lambda update-event-source-mapping --enabled --uuid {mapping.uuid}",
-    ),
-    Status.NO_STREAM: (
-        "look at the stream",
-        "aws kinesis describe-stream-summary --stream-name {mapping.stream}",
-    ),
-    Status.THROTTLED: (
-        "raise the function's reserved concurrency (0 lets nothing run), or the account's limit",
-        "aws lambda delete-function-concurrency --function-name {function}",
-    ),
-    Status.RECOVERING: ("ask again in a minute: by then the metrics have followed", ""),
-    Status.TOO_EARLY: ("ask again in two minutes: it takes two minutes of metrics to tell", ""),
-    Status.NOT_POLLING: (
-        "check that the function's role may read the stream and decrypt with its key, and that a "
-        "stream consumer is ACTIVE and its ARN still the mapping's",
-        "",
-    ),
-}
-
-
-def advice(finding: Finding) -> Iterator[Advice]:
-    """The most useful first."""
-    facts, mapping = finding.facts, finding.facts.mapping
-    if finding.status.is_blocked:
-        yield from _unblock(facts)
-    elif finding.status in _ADVICE:
-        sentence, command = _ADVICE[finding.status]
-        function = mapping.function.partition(":")[0]
-        yield sentence, command.format(mapping=mapping, function=function)
-    elif finding.age and finding.age.value > SLOW_MS:
-        yield from _speed_up(facts)
-    if facts.waiting:
-        kind = "--from-s3 s3://" if ":s3:::" in (mapping.on_failure or "") else "--from-sqs "
-        place = (mapping.on_failure or "").rpartition(":")[2]
-        yield "look at what was given up", f"shardlane redrive {kind}{place} --dry-run"
-
-
-def _unblock(facts: Facts) -> Iterator[Advice]:
-    mapping = facts.mapping
-    for record, failing in facts.held[:3]:
-        which = ("" if failing else "--count 5 ") + f"--sequence {record.sequence_number}"
-        command = f"shardlane peek --stream {mapping.stream} {which}"
-        yield "look at the record (--payload shows its data)", command
-    yield (
-        "correct the handler and deploy it: the next retry takes the new code, and this report "
-        "follows within two minutes",
-        "",
-    )
-    if mapping.is_endless:
-        destination = """ --destination-config '{"OnFailure":{"Destination":"QUEUE_ARN"}}'"""
-        yield (
-            "or let the shard go on without the batch",
-            f"aws lambda update-event-source-mapping --uuid {mapping.uuid} "
-            "--maximum-retry-attempts 3 --bisect-batch-on-function-error"
-            + ("" if mapping.on_failure else destination),
-        )
-    if not mapping.partial:
-        yield (
-            "report single records instead of failing the batch: FunctionResponseTypes "
-            "ReportBatchItemFailures, and KeyedBatchProcessor in the function",
-            "",
-        )
-    if any(each.failing for each in facts.held):
-        yield "so that one record cannot hold up its shard: FailurePolicy.park", ""
-
-
-def _speed_up(facts: Facts) -> Iterator[Advice]:
-    mapping, ages = facts.mapping, facts.counted.get("IteratorAge", ())
-    if len(ages) < 3 or ages[-1].value > ages[-2].value:
-        yield "ask again in a minute: an age that grows with the clock is a record that blocks", ""
-    if any(each.value <= LATE_MS for each in ages[-3:]):
-        return  # late for a moment only
-    if mapping.parallelization < 10:
-        yield (
-            f"more batches of a shard at once: ParallelizationFactor is {mapping.parallelization} "
-            "of at most 10; order within a key is kept",
-            "",
-        )
-    yield "a larger BatchSize, a faster handler (KeyedBatchProcessor(workers=4)), more shards", ""

@@ -113,6 +113,15 @@ def line_matching(text: str, pattern: str) -> int | None:
     return None if found is None else text.count("\n", 0, found.start()) + 1
 
 
+def _hint(text: str, line: int | None) -> str:
+    """Names a character that is hard to see, on the line of a syntax error or the one before."""
+    nearby = "\n".join(text.split("\n", line)[max(0, line - 2) : line]) if line else ""
+    causes = {"\xa0": "a no-break space", "\t": "a tab", "```": "a Markdown code fence"}
+    return next(
+        (f" (there is {name} nearby)" for each, name in causes.items() if each in nearby), ""
+    )
+
+
 # --- JSON -------------------------------------------------------------------------------------
 
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'[]{}"\n'))
@@ -138,7 +147,7 @@ def read_json(path: FilePath, *, max_bytes: int = MAX_TEXT_BYTES, allow_nan: boo
 
 def parse_json(text: str, path: FilePath, *, allow_nan: bool = False) -> Any:
     """Parses text as ``read_json`` does. ``path`` names its origin in errors."""
-    if line := _line_nested_too_deeply(text):
+    if line := line_nested_too_deeply(text):
         raise InputError(path, _TOO_DEEP, line)
     try:
         return json.loads(text) if allow_nan else _STRICT_JSON.decode(text)
@@ -169,7 +178,7 @@ def _json_problem(error: json.JSONDecodeError) -> str:
     return f"{error.msg.removesuffix(' at')} at column {error.colno}{found}"
 
 
-def _line_nested_too_deeply(text: str) -> int | None:
+def line_nested_too_deeply(text: str) -> int | None:
     """Counts brackets outside strings before parsing, with no Python loop over the text."""
     if text.count("[") + text.count("{") <= MAX_DEPTH:
         return None
@@ -247,13 +256,13 @@ def read_toml(path: FilePath, *, max_bytes: int = MAX_TOML_BYTES) -> dict[str, A
         found = re.fullmatch(r"(.*) \(at line (\d+), (column \d+)\)", str(error), re.DOTALL)
         problem = f"{found[1]} at {found[3]}" if found else str(error)
         line = int(found[2]) if found else text.rstrip().count("\n") + 1
-        raise InputError(path, f"invalid TOML: {problem}", line) from error
+        raise InputError(path, f"invalid TOML: {problem}{_hint(text, line)}", line) from error
     except ValueError as error:
         raise _too_many_digits(text, path) from error
     except RecursionError:
         table = None
     if table is None or _is_too_deep(table):
-        raise InputError(path, _TOO_DEEP, _line_nested_too_deeply(f"[{text}"))
+        raise InputError(path, _TOO_DEEP, line_nested_too_deeply(f"[{text}"))
     return table
 
 
@@ -285,7 +294,7 @@ def parse_yaml(text: str, path: FilePath, *, loader: Any = None) -> Any:
     except yaml.MarkedYAMLError as error:
         problem = ", ".join(filter(None, (error.context, error.problem)))
         line = error.problem_mark.line + 1 if error.problem_mark else None
-        raise InputError(path, f"invalid YAML: {problem}", line) from error
+        raise InputError(path, f"invalid YAML: {problem}{_hint(text, line)}", line) from error
     except yaml.reader.ReaderError as error:
         character = chr(error.character)
         problem = f"invalid YAML: the character {character!r} is not allowed"

@@ -1,176 +1,217 @@
-"""What the rules of ``lint`` look at: a CloudFormation or SAM template, or an account.
+"""Finds the Kinesis event source mappings that ``lint`` checks, in a template or an account.
 
-In a template a parameter with a default is taken for its default; what only the deployment
-knows is unknown, and no rule claims anything about it.
+A mapping is skipped only when its types or settings show that it reads another service. A name
+is never evidence of that.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import yaml
+from shardlane_cli.aws import Clients, read_optional
+from shardlane_cli.mappings import UNKNOWN, Mapping, mapping_from, mappings_of
+from shardlane_cli.template import Template, section
 
-from shardlane.errors import ShardlaneError
-from shardlane_cli import mappings
-from shardlane_cli.aws import Clients
-from shardlane_cli.mappings import UNKNOWN, mapping_from, mappings_of
-
-_OTHER_SOURCES = ("dynamodb", "kafka", "msk", "sqs", "docdb", "activemq", "rabbitmq", "amq")
+_STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
+_SAM_FUNCTION = "AWS::Serverless::Function"
+_NESTED_STACKS = ("AWS::CloudFormation::Stack", "AWS::Serverless::Application")
+_OTHER_TYPES = re.compile(r"AWS::(DynamoDB|SQS|MSK|AmazonMQ|DocDB)::")
+_OTHER_ARNS = re.compile(r"arn:.{0,80}?:(dynamodb|sqs|kafka|mq|rds):")
+_OTHER_SETTINGS = ("Topics", "Queues", "SelfManagedEventSource", "DocumentDBEventSourceConfig")
+_POSITIONS = ("TRIM_HORIZON", "LATEST", "AT_TIMESTAMP")
+_INTEGER_SETTINGS = (
+    "BatchSize",
+    "MaximumRetryAttempts",
+    "MaximumRecordAgeInSeconds",
+    "TumblingWindowInSeconds",
+)
+_CHECKED_SETTINGS = (
+    *_INTEGER_SETTINGS,
+    "StartingPosition",
+    "FunctionResponseTypes",
+    "DestinationConfig",
+    "FilterCriteria",
+)
 
 
 class Reader(NamedTuple):
     """An event source mapping on Kinesis."""
 
     where: str
-    """Its logical id, or its function and UUID in an account."""
+    """Its logical ID, or its function and UUID in an account."""
     source: str
     """Equal for mappings on the same stream or consumer."""
     fan_out: bool
-    mapping: mappings.Mapping
+    mapping: Mapping
+    distribution: Any = None
+    """The stream's ``RecordDistributionStrategy``."""
+    log_level: Any = None
+    """The function's ``ApplicationLogLevel``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Inspected:
-    readers: tuple[Reader, ...] = ()
-    consumers: Mapping[str, bool] = field(default_factory=dict)
-    """Registered stream consumers of a template, and whether they have tags."""
+    readers: list[Reader] = field(default_factory=list)
+    consumers: dict[str, bool] = field(default_factory=dict)
+    """The template's stream consumers, and whether each has tags."""
+    unreadable: list[str] = field(default_factory=list)
+    """Mappings whose settings a macro or an intrinsic function hides."""
+    notes: list[str] = field(default_factory=list)
+    """What was skipped or assumed."""
+    acknowledged: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The reason for each accepted finding, by logical ID and rule."""
 
 
 # --- a template -------------------------------------------------------------------------------
 
 
-def parse_template(text: str, name: str) -> dict[str, Any]:
-    """``name`` is for messages."""
-    kind = "JSON" if text.lstrip().startswith("{") else "YAML"
-    try:
-        parsed = json.loads(text) if kind == "JSON" else yaml.load(text, TemplateLoader)
-    except (ValueError, yaml.YAMLError) as error:
-        raise ShardlaneError(f"{name} is not {kind}: {' '.join(str(error).split())}") from error
-    if not isinstance(parsed, dict) or not isinstance(parsed.get("Resources"), dict):
-        raise ShardlaneError(f"{name} is no CloudFormation template: it has no Resources")
-    return parsed
+def inspect_template(template: Template) -> Inspected:
+    """Raises ``InputError`` for a setting that CloudFormation would reject."""
+    found = Inspected()
+    for name, resource in template.resources.items():
+        kind, properties = resource.get("Type"), section(resource, "Properties")
+        found.acknowledged[name] = section(resource, "Metadata", "shardlane", "acknowledged")
+        if kind == "AWS::Lambda::EventSourceMapping":
+            _add_mapping(found, template, name, properties)
+        elif kind == _SAM_FUNCTION:
+            _add_sam_events(found, template, name, resource)
+        elif kind == _CONSUMER:
+            found.consumers[name] = bool(section(template.evaluate(properties)).get("Tags"))
+        elif kind in _NESTED_STACKS:
+            found.notes.append(f"{name}: nested stack not opened; lint its template separately")
+        elif name == "Fn::Transform" or "Fn::Transform" in resource:
+            found.unreadable.append(name)
+    return found
 
 
-class TemplateLoader(yaml.SafeLoader):  # type: ignore[misc]  # untyped where it comes from
-    """``!GetAtt A.B`` is ``{"Fn::GetAtt": ["A", "B"]}``, as CloudFormation has it."""
+def _add_mapping(
+    found: Inspected, template: Template, name: str, properties: dict[str, Any]
+) -> None:
+    settings, source = template.evaluate(properties), properties.get("EventSourceArn")
+    if not isinstance(settings, dict) or not settings:
+        found.unreadable.append(name)
+        return
+    kind, text = str(template.referenced(source)[1].get("Type")), _source_text(template, source)
+    if kind not in (_STREAM, _CONSUMER) and ":kinesis:" not in text:
+        if reason := next(_signs_of_another_service(kind, text, settings), None):
+            found.notes.append(f"{name}: skipped because {reason}")
+            return
+        found.notes.append(f"{name}: the source is defined elsewhere; assumed to be Kinesis")
+    function = _function(template, properties.get("FunctionName"))
+    _add_reader(found, template, name, source, settings, function)
 
 
-def _function(loader: Any, suffix: str, node: Any) -> dict[str, Any]:
-    if isinstance(node, yaml.ScalarNode):
-        value: Any = loader.construct_scalar(node)
-    elif isinstance(node, yaml.SequenceNode):
-        value = loader.construct_sequence(node, deep=True)
-    else:
-        value = loader.construct_mapping(node, deep=True)
-    if suffix == "GetAtt" and isinstance(value, str):
-        value = value.split(".", 1)
-    return {suffix if suffix in ("Ref", "Condition") else f"Fn::{suffix}": value}
+def _signs_of_another_service(kind: str, source: str, settings: dict[str, Any]) -> Iterator[str]:
+    if _OTHER_TYPES.match(kind):
+        yield f"its source is an {kind}"
+    if "Fn::If" not in source and (service := _OTHER_ARNS.search(source)):
+        yield f"its source ARN belongs to the {service[1]} service"
+    for name in _OTHER_SETTINGS:
+        if settings.get(name) not in (None, [], UNKNOWN):
+            yield f"it sets {name}, which a Kinesis mapping does not support"
+    if "StartingPosition" not in settings:
+        yield "it has no StartingPosition, which a Kinesis mapping requires"
 
 
-TemplateLoader.add_multi_constructor("!", _function)
+def _add_sam_events(
+    found: Inspected, template: Template, name: str, function: dict[str, Any]
+) -> None:
+    events = section(function, "Properties", "Events")
+    if "Fn::If" in events or "Fn::Transform" in events | section(function, "Properties"):
+        found.unreadable.append(f"{name}.Events")
+    for event_name, event in template.entries(events):
+        where, properties = f"{name}.Events.{event_name}", section(event, "Properties")
+        settings = template.evaluate(properties)
+        if event.get("Type") == "Kinesis" and isinstance(settings, dict):
+            _add_reader(found, template, where, properties.get("Stream"), settings, function)
+        elif event.get("Type") == "Kinesis" or template.evaluate(event) is UNKNOWN:
+            found.unreadable.append(where)
 
 
-def inspect_template(template: Mapping[str, Any]) -> Inspected:
-    resources = {
-        name: each for name, each in template["Resources"].items() if isinstance(each, dict)
-    }
-    parameters = template.get("Parameters") or {}
-    defaults = {
-        name: each["Default"]
-        for name, each in parameters.items()
-        if isinstance(each, dict) and "Default" in each
-    }
-    return Inspected(
-        readers=tuple(_readers(resources, defaults)),
-        consumers={
-            name: bool(_properties(each).get("Tags"))
-            for name, each in resources.items()
-            if each.get("Type") == "AWS::Kinesis::StreamConsumer"
-        },
-    )
+def _add_reader(
+    found: Inspected,
+    template: Template,
+    where: str,
+    source: Any,
+    settings: dict[str, Any],
+    function: dict[str, Any],
+) -> None:
+    for name in _INTEGER_SETTINGS:
+        value = settings.get(name)
+        if value not in (None, UNKNOWN) and not re.fullmatch(r"-?\d{1,18}(\.0)?", str(value)):
+            problem = f"{name} of {where} must be an integer, got {value!r}"
+            raise template.error(problem, *where.split("."), name)
+    if (start := settings.get("StartingPosition")) not in (None, UNKNOWN, *_POSITIONS):
+        problem = (
+            f"StartingPosition of {where} must be one of {', '.join(_POSITIONS)}, got {start!r}"
+        )
+        raise template.error(problem, *where.split("."), "StartingPosition")
+    if unknown := [name for name in _CHECKED_SETTINGS if settings.get(name) is UNKNOWN]:
+        found.notes.append(f"{where}: not checked, known only at deployment: {', '.join(unknown)}")
+    source_id, stream = template.referenced(source)
+    fan_out = stream.get("Type") == _CONSUMER
+    if fan_out:
+        _, stream = template.referenced(section(stream, "Properties").get("StreamARN"))
+    elif stream.get("Type") != _STREAM:
+        source_id = _source_text(template, source)
+        fan_out = ("/consumer/" if ":kinesis:" in source_id else "consumer") in source_id.lower()
+    strategy = template.evaluate(section(stream, "Properties").get("RecordDistributionStrategy"))
+    level = _log_level(template, function)
+    found.readers.append(Reader(where, source_id, fan_out, mapping_from(settings), strategy, level))
 
 
-def _properties(resource: Any) -> dict[str, Any]:
-    found = resource.get("Properties") if isinstance(resource, dict) else None
-    return found if isinstance(found, dict) else {}
+def _source_text(template: Template, source: Any) -> str:
+    value = template.evaluate(source)
+    return str(source if value is UNKNOWN else value)
 
 
-def _known(value: Any, defaults: Mapping[str, Any]) -> Any:
-    """The value with defaults for parameters and ``UNKNOWN`` for every other function."""
-    if isinstance(value, list):
-        return [_known(each, defaults) for each in value]
-    if not isinstance(value, dict):
-        return value
-    if len(value) == 1:
-        ((function, of),) = value.items()
-        if function == "Ref" and isinstance(of, str) and of in defaults:
-            return defaults[of]
-        if function in ("Ref", "Condition") or str(function).startswith("Fn::"):
-            return UNKNOWN
-    return {name: _known(each, defaults) for name, each in value.items()}
+def _function(template: Template, reference: Any) -> dict[str, Any]:
+    """Returns the function that a mapping invokes, directly or through an alias or version."""
+    if joined := section(reference).get("Fn::Join"):
+        # The CDK refers to an alias as "<function>:<a part of the alias's ARN>".
+        first = re.search(r"'Ref': '(\w+)'", str(joined))
+        reference = first and {"Ref": first[1]}
+    _, resource = template.referenced(reference)
+    if resource.get("Type") in ("AWS::Lambda::Alias", "AWS::Lambda::Version"):
+        _, resource = template.referenced(section(resource, "Properties").get("FunctionName"))
+    return resource
 
 
-def _readers(resources: dict[str, Any], defaults: Mapping[str, Any]) -> Iterator[Reader]:
-    for name, resource in resources.items():
-        properties = _properties(resource)
-        mappings = {}
-        if resource.get("Type") == "AWS::Lambda::EventSourceMapping":
-            mappings[name] = (properties.get("EventSourceArn"), properties)
-        elif resource.get("Type") == "AWS::Serverless::Function":
-            events = properties.get("Events")
-            for event, each in events.items() if isinstance(events, dict) else ():
-                if isinstance(each, dict) and each.get("Type") == "Kinesis":
-                    of = _properties(each)
-                    mappings[f"{name}.Events.{event}"] = (of.get("Stream"), of)
-        for where, (source, settings) in mappings.items():
-            found = _source(source, settings, resources, defaults)
-            if found is not None:
-                yield Reader(where, *found, mapping_from(_known(settings, defaults)))
-
-
-def _source(
-    source: Any, settings: Mapping[str, Any], resources: Any, defaults: Mapping[str, Any]
-) -> tuple[str, bool] | None:
-    """The stream, by an id that is equal for all ways to name it as far as the template shows,
-    and whether it is read with enhanced fan-out; None for another kind of source."""
-    name = _resource_in(source)
-    type_ = resources.get(name, {}).get("Type") if name else None
-    if type_ in ("AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"):
-        return str(name), type_ == "AWS::Kinesis::StreamConsumer"
-    if type_ is not None:
-        return None
-    known = _known(source, defaults)
-    text = json.dumps(source if known is UNKNOWN else known, sort_keys=True, default=str)
-    if ":kinesis:" in text:
-        return text, "/consumer/" in text
-    if '"arn:' in text or "StartingPosition" not in settings or settings.get("Topics"):
-        return None
-    # An import or a parameter: only a stream has a starting position, and the name tells others.
-    if any(each in text.lower() for each in _OTHER_SOURCES):
-        return None
-    return text, "consumer" in text.lower()
-
-
-def _resource_in(source: Any) -> str | None:
-    """The logical id that ``Ref`` or ``Fn::GetAtt`` names."""
-    if not isinstance(source, dict) or len(source) != 1:
-        return None
-    ((function, of),) = source.items()
-    if function == "Fn::GetAtt":
-        of = of.split(".")[0] if isinstance(of, str) else (of or [None])[0]
-    return of if function in ("Ref", "Fn::GetAtt") and isinstance(of, str) else None
+def _log_level(template: Template, function: dict[str, Any]) -> Any:
+    config = section(function, "Properties", "LoggingConfig")
+    if function.get("Type") == _SAM_FUNCTION:
+        config = section(template.document, "Globals", "Function", "LoggingConfig") | config
+    return template.evaluate(config.get("ApplicationLogLevel"))
 
 
 # --- an account -------------------------------------------------------------------------------
 
 
 def inspect_stream(clients: Clients, stream: str) -> Inspected:
-    """The stream's mappings and those of its consumers."""
-    found = (
-        Reader(f"{each.function} ({each.uuid})", each.source_arn, each.consumer is not None, each)
-        for each in mappings_of(clients, stream)
-    )
-    return Inspected(readers=tuple(found))
+    """Returns the mappings on the stream and on its enhanced fan-out consumers."""
+    found, mappings = Inspected(), mappings_of(clients, stream)
+    if not mappings:
+        return found
+
+    def distribution() -> Any:
+        response = clients("kinesis").describe_stream_summary(StreamARN=mappings[0].stream_arn)
+        return response["StreamDescriptionSummary"].get("RecordDistributionStrategy")
+
+    def log_level(function: str) -> Any:
+        configuration = read_optional(
+            found.notes,
+            f"{function}: log level not checked",
+            None,
+            lambda: clients("lambda").get_function_configuration(FunctionName=function),
+        )
+        return section(configuration, "LoggingConfig").get("ApplicationLogLevel")
+
+    strategy = read_optional(found.notes, "record distribution not checked", None, distribution)
+    for each in mappings:
+        where, fan_out = f"{each.function} ({each.uuid})", each.consumer is not None
+        level = log_level(each.function)
+        found.readers.append(Reader(where, each.source_arn, fan_out, each, strategy, level))
+    return found

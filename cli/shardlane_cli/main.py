@@ -1,4 +1,4 @@
-"""``shardlane``: arguments in, one call, an exit status out."""
+"""The entry point of the ``shardlane`` command."""
 
 from __future__ import annotations
 
@@ -7,26 +7,28 @@ from collections.abc import Sequence
 from importlib import import_module
 
 from shardlane import __version__
+from shardlane.deprecation import warn_deprecated
 from shardlane.errors import ShardlaneError
 from shardlane_cli.terminal import Parser, exit_status
 
 COMMANDS = {
-    "stuck": "which event source mapping stands still, at which record, and what to do",
-    "peek": "show a record of the stream, or those of an on-failure message",
-    "parked": "the parked keys of a consumer, or the records of one and why it does not move",
-    "redrive": "handle parked records again, in order; or send given-up ones again",
-    "lint": "check a template, or a stream's mappings, for settings that cause trouble later",
-    "consume": "run a handler on a stream, in this process",
+    "stuck": "find blocked event source mappings and the records that block them",
+    "peek": "show records from a stream or an on-failure message",
+    "parked": "list parked keys, or inspect and export the records of one key",
+    "why": "check whether a key is parked, and show the error",
+    "redrive": "retry or repair parked records, or resend discarded batches",
+    "lint": "check event source mappings for risky settings",
+    "consume": "run a handler as a long-running stream consumer",
 }
-"""Each a module of this package with ``add_arguments(parser)`` and ``execute(arguments)``."""
+"""Each is a module of this package with ``add_arguments(parser)`` and ``execute(arguments)``."""
 EXTRA = ("boto3", "botocore", "rich", "yaml")
 
 
 def parser(command: str | None) -> Parser:
-    """Only the arguments of ``command`` are known: the others' modules take long to load."""
+    """Builds the parser with the arguments of ``command`` only, because imports are slow."""
     top = Parser(
         prog="shardlane",
-        description="Find what holds up a Kinesis stream's consumers, and get it moving again.",
+        description="Diagnose, repair and run consumers of Amazon Kinesis Data Streams.",
     )
     top.add_argument("--version", action="version", version=f"shardlane {__version__}")
     commands = top.add_subparsers(dest="command", metavar="COMMAND")
@@ -38,8 +40,7 @@ def parser(command: str | None) -> Parser:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns 0, or what the command says; 2 with a message for a problem that a person can solve;
-    130 after Ctrl-C."""
+    """Runs a command and returns its exit code: 0, 1 for a finding, or 2 for an error."""
     given = sys.argv[1:] if arguments is None else list(arguments)
     return exit_status("shardlane", lambda: _execute(given), ShardlaneError)
 
@@ -52,12 +53,15 @@ def _execute(arguments: list[str]) -> int:
         if given.command is None:
             known.print_help()
             return 0
+        for flag, note in getattr(given, "deprecated", {}).items():
+            warn_deprecated(f"shardlane {given.command} {flag}", note=note)
         return int(import_module(f"shardlane_cli.{given.command}").execute(given))
     except ModuleNotFoundError as error:
         if error.name not in EXTRA:
             raise
         raise ShardlaneError(
-            f"{error.name} is not installed: pip install 'shardlane[cli]'"
+            f"{error.name} is not installed. Install the cli extra: in a clone of the repository, "
+            'run pip install ".[cli]"'
         ) from error
 
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from collections.abc import Mapping as Fields
@@ -33,6 +34,8 @@ class Mapping:
     """The function's name, with its alias or version if there is one."""
     source_arn: str = ""
     """Of the stream, or of the stream consumer."""
+    cross_account: bool = False
+    """Whether the stream and its metrics belong to another account than the function."""
     state: str = "Enabled"
     last_result: str = ""
     """``LastProcessingResult``, in the service's words."""
@@ -75,10 +78,12 @@ def mapping_from(fields: Fields[str, Any]) -> Mapping:
     """From an entry of ListEventSourceMappings, or the properties of a template's resource."""
     filters = _at(fields, "FilterCriteria", "Filters")
     filters = filters if isinstance(filters, list) else ()
+    arns = f"{fields.get('FunctionArn')} {fields.get('EventSourceArn')}"
     return Mapping(
         uuid=fields.get("UUID", ""),
-        function=function_name(fields.get("FunctionArn", "")),
+        function=function_name(str(fields.get("FunctionArn", ""))),
         source_arn=fields.get("EventSourceArn") or "",  # a self-managed Kafka has none
+        cross_account=len(set(re.findall(r":(\d{12}):", arns))) > 1,
         state=fields.get("State", "Enabled"),
         last_result=fields.get("LastProcessingResult") or "",
         batch_size=_number(fields, "BatchSize", 100),
@@ -136,7 +141,7 @@ def stream_arn(clients: Clients, stream: str) -> str:
         summary = kinesis.describe_stream_summary(StreamName=stream)
     except kinesis.exceptions.ResourceNotFoundException as error:
         region = kinesis.meta.region_name
-        raise ShardlaneError(f"there is no stream {stream!r} in {region}") from error
+        raise ShardlaneError(f"stream {stream!r} was not found in {region}") from error
     return str(summary["StreamDescriptionSummary"]["StreamARN"])
 
 
@@ -146,10 +151,10 @@ def variables_of(clients: Clients, function: str) -> dict[str, str]:
     try:
         found = client.get_function_configuration(FunctionName=function)
     except client.exceptions.ResourceNotFoundException as error:
-        said = f"there is no function {function!r} in {client.meta.region_name}"
+        said = f"function {function!r} was not found in {client.meta.region_name}"
         with suppress(ClientError):  # to list them is a right of its own
             known = sorted({each.function for each in mappings_of(clients, None)})
-            said += f"; streams are read by: {', '.join(known) or 'none'}"
+            said += f"; functions with a Kinesis mapping: {', '.join(known) or 'none'}"
         raise ShardlaneError(said) from error
     return (found.get("Environment") or {}).get("Variables") or {}
 
@@ -161,7 +166,13 @@ def mappings_of(clients: Clients, stream: str | None) -> list[Mapping]:
         return [each for each in found if ":kinesis:" in each.source_arn and each.stream]
     arn = stream_arn(clients, stream)
     pages = clients("kinesis").get_paginator("list_stream_consumers").paginate(StreamARN=arn)
-    consumers = [each["ConsumerARN"] for page in pages for each in page["Consumers"]]
+    try:
+        consumers = [each["ConsumerARN"] for page in pages for each in page["Consumers"]]
+    except ClientError:
+        # A resource policy cannot share ListStreamConsumers with another account.
+        if found := [each for each in _listed(clients) if each.stream_arn == arn]:
+            return found
+        raise
     return [each for arn in (arn, *consumers) for each in _listed(clients, EventSourceArn=arn)]
 
 
@@ -194,32 +205,36 @@ _METRICS = {
     "EventSourceMappingUUID": "PolledEventCount FailedInvokeEventCount DroppedEventCount "
     "OnFailureDestinationDeliveredEventCount",
     "StreamName": "IncomingRecords ReadProvisionedThroughputExceeded",
+    "StreamName ConsumerName": "SubscribeToShard.Success",
 }
 """By dimension ("Types of metrics for Lambda functions", Lambda developer guide; "Monitoring …
 with Amazon CloudWatch", Kinesis developer guide)."""
 _STATISTICS = {
     "IteratorAge": "Maximum",
     "PolledEventCount": "SampleCount",  # a poll that finds nothing is a sample of 0
+    "SubscribeToShard.Success": "SampleCount",
 }
 """The others are sums."""
 
 
 def queries(mapping: Mapping) -> Iterator[dict[str, Any]]:
-    """For ``GetMetricData``. An id has to begin with a small letter: it is "m" and the name."""
+    """For ``GetMetricData``. An ID must start with a lowercase letter and contain no dot."""
     values = {
         "FunctionName": mapping.function.partition(":")[0],
         "EventSourceMappingUUID": mapping.uuid if mapping.event_counts else None,
-        "StreamName": mapping.stream,
+        "StreamName": None if mapping.cross_account else mapping.stream,
+        "ConsumerName": mapping.consumer,
     }
-    for dimension, metrics in _METRICS.items():
-        for name in metrics.split() if values[dimension] else ():
+    for names, metrics in _METRICS.items():
+        dimensions = [{"Name": each, "Value": values[each]} for each in names.split()]
+        for name in metrics.split() if all(each["Value"] for each in dimensions) else ():
             metric = {
-                "Namespace": "AWS/Kinesis" if dimension == "StreamName" else "AWS/Lambda",
+                "Namespace": "AWS/Kinesis" if "StreamName" in names else "AWS/Lambda",
                 "MetricName": name,
-                "Dimensions": [{"Name": dimension, "Value": values[dimension]}],
+                "Dimensions": dimensions,
             }
             stat = {"Metric": metric, "Period": PERIOD_S, "Stat": _STATISTICS.get(name, "Sum")}
-            yield {"Id": f"m{name}", "MetricStat": stat}
+            yield {"Id": f"m{name.replace('.', '_')}", "MetricStat": stat}
 
 
 def counts(clients: Clients, mapping: Mapping, now_s: float, window_s: int) -> Counted:
@@ -235,6 +250,7 @@ def counts(clients: Clients, mapping: Mapping, now_s: float, window_s: int) -> C
     )
     for page in pages:
         for result in page["MetricDataResults"]:
+            name = result["Id"][1:].replace("_", ".")
             for at, value in zip(result["Timestamps"], result["Values"], strict=True):
-                found[result["Id"][1:]].append(Point(round(at.timestamp() * 1000), float(value)))
+                found[name].append(Point(round(at.timestamp() * 1000), float(value)))
     return {name: tuple(sorted(points)) for name, points in found.items()}

@@ -1,21 +1,18 @@
-"""On-failure messages: batches that a mapping gave up, read and sent once more.
+"""Resends the batches that an event source mapping discarded to its on-failure destination.
 
-Their keys have gone on without them, so the records end BEHIND their keys' order: each entry is
-marked ``{"shardlane": {"unordered": true}}``, and so is every report. Within a message a key keeps
-its order: after a record that fails, no later one of its key is sent. At least once: a message is
-deleted only when every record of it is done, and a journal keeps what was done of the others.
+Later records of the same keys have already been processed, so each resent entry is marked
+``{"shardlane": {"unordered": true}}``. Within a message, a key keeps its order: after a failure,
+no later record of that key is sent. A message is deleted only when all its records succeeded.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -24,6 +21,8 @@ from botocore.exceptions import ClientError
 from shardlane.errors import ShardlaneError
 from shardlane.record import OURS, RawRecord, Record
 from shardlane_cli.aws import Clients, explained, function_timeout_s, invoke
+from shardlane_cli.files import InputError, parse_json
+from shardlane_cli.journal import Journal
 from shardlane_cli.mappings import function_name, stream_of
 from shardlane_cli.records import StreamReader
 from shardlane_cli.terminal import agreed, counted, wrapped
@@ -64,45 +63,50 @@ class OnFailureMessage:
         return stream_of(self.stream_arn)
 
 
-def messages_in(text: str) -> list[OnFailureMessage]:
-    """From a message's body, from an S3 object, from an SNS notification around one, or from what
-    ``aws sqs receive-message`` prints."""
-    try:
-        parsed = json.loads(text)
-    except ValueError as error:
-        raise ShardlaneError(f"this is not JSON, so no on-failure message: {error}") from error
-    if isinstance(parsed, dict) and isinstance(parsed.get("Messages"), list):
-        bodies = [str(each.get("Body", "")) for each in parsed["Messages"]]
-        if not bodies:
-            raise ShardlaneError("there is no message in it")
-        return [message for body in bodies for message in messages_in(body)]
-    if isinstance(parsed, dict) and parsed.get("Type") == "Notification":
-        return messages_in(str(parsed.get("Message", "")))
-    return [_message(parsed)]
+def messages_in(text: str, origin: str = "message") -> list[OnFailureMessage]:
+    """Parses an SQS message body, an S3 object, an SNS notification, or the output of
+    ``aws sqs receive-message``. ``origin`` names the text in errors."""
+    match parse_json(text, origin):
+        case {"Messages": []}:
+            raise InputError(origin, "the list of messages is empty")
+        case {"Messages": list(received)} if all(isinstance(each, dict) for each in received):
+            bodies = (str(each.get("Body", "")) for each in received)
+            return [each for body in bodies for each in messages_in(body, f"{origin} (Body)")]
+        case {"Type": "Notification", "Message": body}:
+            return messages_in(str(body), f"{origin} (Message)")
+        case fields:
+            return [_message(fields, origin)]
 
 
-def _message(fields: Any) -> OnFailureMessage:
+def _message(fields: Any, origin: str) -> OnFailureMessage:
+    if not isinstance(fields, dict):
+        raise InputError(origin, "not a Kinesis on-failure message: expected a JSON object")
     try:
         batch, request = fields["KinesisBatchInfo"], fields["requestContext"]
         payload = fields.get("payload")
-        event = json.loads(payload) if isinstance(payload, str) else payload
+        event = parse_json(payload, f"{origin} (payload)") if isinstance(payload, str) else payload
         return OnFailureMessage(
-            function_arn=request["functionArn"],
+            function_arn=str(request["functionArn"]),
             condition=request["condition"],
             invocations=int(request.get("approximateInvokeCount", 0)),
             at=fields.get("timestamp", ""),
-            stream_arn=batch["streamArn"],
+            stream_arn=str(batch["streamArn"]),
             shard_id=batch["shardId"],
             first=str(int(batch["startSequenceNumber"])),
             last=str(int(batch["endSequenceNumber"])),
             size=int(batch["batchSize"]),
-            entries=None if event is None else tuple(event["Records"]),
+            entries=None if event is None else tuple(map(_entry, event["Records"])),
         )
-    except (KeyError, TypeError, ValueError) as error:
-        raise ShardlaneError(
-            "this is no on-failure message of a Kinesis mapping: "
-            + (f"{error} is missing" if isinstance(error, KeyError) else str(error))
-        ) from error
+    except (KeyError, TypeError, ValueError, OverflowError) as error:
+        cause = f"{error} is missing" if isinstance(error, KeyError) else str(error)
+        raise InputError(origin, f"not a Kinesis on-failure message: {cause}") from error
+
+
+def _entry(entry: Any) -> RawRecord:
+    match entry:
+        case {"kinesis": {"sequenceNumber": str()}}:
+            return dict(entry)
+    raise ValueError("a record in its payload has no sequence number")
 
 
 def records_of(message: OnFailureMessage, clients: Clients) -> Iterator[Record]:
@@ -174,7 +178,7 @@ def bucket(s3: Any, url: str) -> tuple[int, Iterator[Letter]]:
     time, so they come in order."""
     parts = urlsplit(url)
     if parts.scheme != "s3" or not parts.netloc:
-        raise ShardlaneError(f"{url!r} is not s3://BUCKET or s3://BUCKET/PREFIX")
+        raise ShardlaneError(f"--from-s3 must be s3://BUCKET or s3://BUCKET/PREFIX, got {url!r}")
     pages = s3.get_paginator("list_objects_v2")
     found = pages.paginate(Bucket=parts.netloc, Prefix=parts.path.lstrip("/"))
     keys = [each["Key"] for page in found for each in page.get("Contents", [])]
@@ -201,14 +205,15 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
         count, letters = queue(clients("sqs"), where, timeout_s or LONGEST_LAMBDA_S)
     messages = f"about {counted(count, 'message')} at {where}"
     if given.dry_run or count == 0:
-        print(wrapped(f"{messages}; their records would end BEHIND their keys' order"))
+        warning = " The records would be processed out of order." if count else ""
+        print(wrapped(f"Found {messages}.{warning}"))
         return 0
-    question = f"Send the records of {messages} once more? They end BEHIND their keys' order."
+    question = f"Resend {messages}? The records will be processed out of order."
     if not agreed(question, yes=given.yes):
         return 1
-    left = 0
+    left, journal = 0, Journal(given.journal)
     for letter in letters:
-        done, report = _sent(letter, given, clients)
+        done, report = _sent(letter, given, clients, journal)
         if done:
             letter.delete()
         print(wrapped(f"{letter.id}  {'deleted' if done else 'kept'}, {report}"), flush=True)
@@ -216,15 +221,17 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
     return 1 if left else 0
 
 
-def _sent(letter: Letter, given: argparse.Namespace, clients: Clients) -> tuple[bool, str]:
+def _sent(
+    letter: Letter, given: argparse.Namespace, clients: Clients, journal: Journal
+) -> tuple[bool, str]:
     """Whether every record of the message is done, and a report."""
     try:
         (message, *others) = messages_in(letter.text)
         target = message.function_arn
         if others:
-            return False, "several messages in one"
+            return False, "it contains several messages"
         if given.function and _plain(target) != _plain(given.function):
-            return False, f"it is of {function_name(target)}"
+            return False, f"it belongs to function {function_name(target)}"
         entries = message.entries
         if entries is None:
             entries = tuple(each.to_event() for each in records_of(message, clients))
@@ -237,7 +244,7 @@ def _sent(letter: Letter, given: argparse.Namespace, clients: Clients) -> tuple[
         letter.hold()
         return _failure(clients, given.function or target, entry)
 
-    return resend(letter.id, entries, send, given.journal)
+    return resend(letter.id, entries, send, journal)
 
 
 def _plain(function: str) -> str:
@@ -254,27 +261,24 @@ def _failure(clients: Clients, function: str, entry: RawRecord) -> str:
     except ShardlaneError as error:
         return str(error)
     failures = response.get("batchItemFailures") if isinstance(response, dict) else None
-    return "the function reports it as failed" if failures else ""
+    return "the function reported it as failed" if failures else ""
 
 
 def resend(
     message_id: str,
     entries: tuple[RawRecord, ...],
     send: Callable[[RawRecord], str],
-    journal: Path | None = None,
+    journal: Journal | None = None,
 ) -> tuple[bool, str]:
     """Sends the entries one by one; ``send`` returns why one failed, or nothing. ``journal`` keeps
     what is done for the next run. Returns whether all are done, and a report."""
-    done: set[str] = set()
-    if journal is not None and journal.exists():
-        # Whole lines only: a run may have been stopped while it wrote the last one.
-        done.update(journal.read_text(encoding="utf-8").split("\n")[:-1])
+    journal = journal or Journal()
     handled = before = held_back = 0
     reasons: list[str] = []
     stopped: set[str] = set()
     for entry in entries:
         number, key = entry["kinesis"]["sequenceNumber"], entry["kinesis"].get("partitionKey")
-        if f"{message_id} {number}" in done:
+        if journal.has(message_id, number):
             before += 1
         elif key in stopped:
             held_back += 1
@@ -283,13 +287,11 @@ def resend(
             stopped.update([key] if key is not None else [])
         else:
             handled += 1
-            if journal is not None:
-                with journal.open("a", encoding="utf-8") as file:
-                    file.write(f"{message_id} {number}\n")
+            journal.add(message_id, number)
     report = [f"{handled} handled (unordered)"]
-    report += [f"{before} done before"] if before else []
+    report += [f"{before} already done"] if before else []
     report += [f"{len(reasons)} failed"] if reasons else []
-    report += [f"{held_back} held back behind a failed one"] if held_back else []
+    report += [f"{held_back} not sent because their key failed"] if held_back else []
     return not reasons, ", ".join(report) + (f": {reasons[0]}" if reasons else "")
 
 
@@ -308,13 +310,13 @@ def why_not_whole(
     """
     found, expired = len(entries), f"expired from {message.stream}"
     if found < message.size:
-        return f"{message.size - found} of its {message.size} records have {expired}: they are lost"
-    if entries[0]["kinesis"]["sequenceNumber"] != message.first:
-        return f"its first record has {expired}, and with it perhaps others: they are lost"
+        return f"{message.size - found} of its {message.size} records have {expired} and are lost"
+    if not entries or entries[0]["kinesis"]["sequenceNumber"] != message.first:
+        return f"its first record has {expired} and is lost; others may have expired too"
     if found > message.size and not whole_range:
         return (
-            f"the batch had {message.size} of the {found} records in its range: the mapping "
-            "filters, or reads a shard in parallel. --whole-range sends all of them, those that "
-            "were handled too"
+            f"the batch had {message.size} of the {found} records in its range, because the "
+            "mapping uses a filter or a ParallelizationFactor above 1. --whole-range sends all of "
+            "them, including records that were filtered out or already processed"
         )
     return None

@@ -8,67 +8,79 @@ import json
 import sys
 from typing import Any
 
-from shardlane.aggregate import unpack
 from shardlane.errors import BadRecord, ShardlaneError
 from shardlane.record import Record
+from shardlane_cli import compat
 from shardlane_cli.aws import Clients, account, add_account
+from shardlane_cli.files import read_text
 from shardlane_cli.mappings import stream_arn
 from shardlane_cli.on_failure import messages_in, records_of
+from shardlane_cli.payloads import kind_of, payload_text
 from shardlane_cli.records import StreamReader
-from shardlane_cli.terminal import moment, shown_key, text_of, whole_number, wrapped
+from shardlane_cli.terminal import moment, shown_key, whole_number, wrapped
+from shardlane_cli.text import printable
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Shows place, arrival, size and kind of a record; its payload and its key only if asked "
-        "for. Reads only. Exits with 1 if a record is not there."
+        "Show a record's shard, arrival time, size and format. The payload and the partition key "
+        "are printed only on request. Changes nothing. Exits with 1 if a record is not found."
     )
-    add, count = parser.add_argument_group("which record").add_argument, whole_number(1, 10_000)
-    add("--stream", metavar="STREAM", help="name or ARN")
-    add("--sequence", type=_number, metavar="NUMBER", help="its sequence number")
-    add("--count", type=count, default=1, metavar="N", help="so many from it on")
-    add("--message", metavar="FILE", help="an on-failure message instead; - is standard input")
-    parser.add_argument("--payload", action="store_true", help="show the data")
-    parser.add_argument("--keys", action="store_true", help="show partition keys, not their hashes")
-    parser.add_argument("--json", action="store_true", help="print JSON")
+    add, count = (
+        parser.add_argument_group("selecting records").add_argument,
+        whole_number(1, 10_000),
+    )
+    add("--stream", metavar="STREAM", help="stream name or ARN")
+    add("--sequence", type=_number, metavar="NUMBER", help="sequence number of the first record")
+    add("--count", type=count, default=1, metavar="N", help="number of consecutive records to show")
+    add(
+        "--message",
+        metavar="FILE",
+        help="show the records of an on-failure message from SQS, SNS or S3 (- for standard input)",
+    )
+    add = parser.add_argument
+    add("--payload", action="store_true", help="show each record's payload")
+    add("--keys", action="store_true", help="show partition keys instead of their hashes")
+    add("--json", action="store_true", help="print the records as JSON")
     add_account(parser)
+    compat.add_flags(parser, "peek")
 
 
 def _number(value: str) -> str:
-    if not (value.isascii() and value.isdigit()):
-        raise argparse.ArgumentTypeError(f"{value!r} is no sequence number: digits only")
+    if not (value.isascii() and value.isdigit() and len(value) <= 129):
+        raise argparse.ArgumentTypeError(f"must be 1 to 129 digits, got {value!r}")
     return value
 
 
 def execute(given: argparse.Namespace) -> int:
     if given.message is None and (given.stream is None or given.sequence is None):
-        raise ShardlaneError("peek needs --stream and --sequence, or --message")
+        raise ShardlaneError("specify --stream and --sequence, or --message")
     with account(given) as clients:
         if given.message is None:
             reader = StreamReader(clients("kinesis"), stream_arn(clients, given.stream))
             # A shard may end before --count.
-            records, wanted = reader.find(given.sequence, given.count), 1
+            records, wanted = reader.find(given.sequence, given.count, given.shard), 1
         else:
-            records, wanted = _of_messages(text_of(given.message), clients)
+            records, wanted = _of_messages(given.message, clients)
     shown = [described(each, keys=given.keys, payload=given.payload) for each in records]
     print(json.dumps(shown, indent=2) if given.json else "\n".join(map(_lines, shown)))
     if len(records) < wanted:
         said = (
-            f"shardlane: {wanted - len(records)} of {wanted} records are not in the stream: "
-            "expired, or never there"
+            f"shardlane: {wanted - len(records)} of {wanted} records are not in the stream. "
+            "They have expired, or the sequence number is wrong."
         )
         print(wrapped(said), file=sys.stderr)
         return 1
     return 0
 
 
-def _of_messages(text: str, clients: Clients) -> tuple[list[Record], int]:
+def _of_messages(path: str, clients: Clients) -> tuple[list[Record], int]:
     """The records, and how many there were in the batches."""
     records: list[Record] = []
-    messages = messages_in(text)
+    messages = messages_in(read_text(path), path)
     for each in messages:
         said = (
-            f"{each.stream} {each.shard_id}: {each.size} records given up at {each.at} after "
+            f"{each.stream} {each.shard_id}: {each.size} records discarded at {each.at} after "
             f"{each.invocations} invocations ({each.condition})"
         )
         print(wrapped(said), file=sys.stderr)
@@ -103,38 +115,4 @@ def _lines(fields: dict[str, Any]) -> str:
     if "data_base64" in fields:
         data = payload_text(base64.b64decode(fields["data_base64"]))
         lines += [f"  | {line}" for line in data.splitlines() or [""]]
-    return "\n".join(lines)
-
-
-def kind_of(data: bytes) -> str:
-    """What the bytes look like, without showing any of them."""
-    inner = unpack(data)
-    if inner is not None:
-        return f"a KPL aggregate of {len(inner)} records"
-    if data.startswith(b"\x1f\x8b"):
-        return "gzip"
-    try:
-        text = data.decode()
-    except UnicodeDecodeError as error:
-        return f"binary (not UTF-8 at byte {error.start})"
-    try:
-        value = json.loads(text)
-    except ValueError:
-        return "text that is not JSON" if text else "empty"
-    kinds = {dict: "object", list: "array", str: "string", bool: "boolean", type(None): "null"}
-    return f"JSON {kinds.get(type(value), 'number')}"
-
-
-def payload_text(data: bytes) -> str:
-    """JSON indented, other text as it is with control characters escaped, anything else base64."""
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        return base64.b64encode(data).decode()
-    try:
-        return json.dumps(json.loads(text), indent=2, ensure_ascii=False)
-    except ValueError:
-        # A terminal must not take its orders from a record.
-        return "".join(
-            each if each.isprintable() or each == "\n" else ascii(each)[1:-1] for each in text
-        )
+    return "\n".join(map(printable, lines))

@@ -41,13 +41,20 @@ class StreamReader:
                 return found
             request = {"NextToken": answer["NextToken"]}
 
-    def find(self, sequence_number: str, most: int = 1) -> list[Record]:
+    def find(
+        self, sequence_number: str, most: int = 1, shard_id: str | None = None
+    ) -> list[Record]:
         """The record of exactly that number and those behind it, in whichever shard has it."""
-        for shard in self.shards():
-            if _may_hold(shard, int(sequence_number)):
-                found = list(self.records(shard["ShardId"], sequence_number, most=most))
-                if found and found[0].sequence_number == sequence_number:
-                    return found
+        number = int(sequence_number)
+        candidates = (
+            [shard_id]
+            if shard_id
+            else [each["ShardId"] for each in self.shards() if _may_hold(each, number)]
+        )
+        for candidate in candidates:
+            found = list(self.records(candidate, sequence_number, most=most))
+            if found and found[0].sequence_number == sequence_number:
+                return found
         return []
 
     def records(self, shard_id: str, sequence_number: str, *, most: int) -> Iterator[Record]:

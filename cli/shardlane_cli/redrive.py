@@ -1,123 +1,242 @@
-"""``shardlane redrive``: tries parked keys now, and sends given-up records once more."""
+"""``shardlane redrive``: retries parked keys now, or resends batches that Lambda discarded."""
 
 from __future__ import annotations
 
 import argparse
+import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from shardlane.errors import ShardlaneError
-from shardlane.parking.redrive import redrive_event
-from shardlane.parking.stores import UNTRIED
-from shardlane.record import OURS
-from shardlane_cli.aws import Clients, FunctionFailed, account, invoke
+from shardlane.parking.operations import iter_keys, make_due
+from shardlane.parking.stores import ParkedKey
+from shardlane_cli import compat
+from shardlane_cli.aws import Clients, account
+from shardlane_cli.function_redrive import FunctionRedrive, KeyResult
+from shardlane_cli.lot import Lot, add_key, add_lot, batched, has_key, position
 from shardlane_cli.on_failure import send_again
-from shardlane_cli.parked import Lot, Waiting, add_key, add_lot
-from shardlane_cli.terminal import agreed, counted, shown_key, wrapped
+from shardlane_cli.replacement import BUSY_WAITS_S, replace_payload
+from shardlane_cli.terminal import Progress, agreed, counted, shown_key, wrapped
+from shardlane_cli.text import printable
 
-_SAID = {
+MAX_LISTED_KEYS = 100
+"""Up to this many keys each get an invocation and a line. More are redriven in batches of this
+size, and only failures are listed."""
+_STATES = {
     "lifted": "no longer parked",
-    "failed": "still parked",
-    "not held": "still parked, and another run has it",
     "not parked": "not parked",
+    "due": "scheduled for the consumer's next redrive",
+    "failed": "still parked",
+    "not held": "still parked (held by another redrive)",
+    "error": "not completed",
 }
-"""By the ``End`` that the function answers."""
+_SUCCESSES = ("lifted", "not parked", "due")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Parked keys are tried again by themselves; this tries them now: the consumer function "
-        "handles each parked record of a key, in order, until one fails or none is left. Without "
-        "--function the keys are marked as due, and a worker takes them within a minute. --from-s3 "
-        "and --from-sqs send the records of on-failure messages once more, BEHIND their keys' "
-        "order. Asks before it changes anything. Exits with 1 if something is left."
+        "Retry parked keys now instead of waiting for the automatic retry. The function processes "
+        "each key's records in order until one fails. Without --function, the keys are scheduled "
+        "for the consumer's next redrive. --from-s3 and --from-sqs resend batches that Lambda "
+        "discarded; those records are processed out of order. Asks for confirmation. Exits with 1 "
+        "if a key or message was not completed."
     )
-    which = parser.add_mutually_exclusive_group(required=True)
-    add_key(which)
-    which.add_argument("--all", action="store_true", help="every parked key of the consumer")
-    which.add_argument("--from-s3", metavar="s3://BUCKET/PREFIX", help="on-failure objects")
-    which.add_argument("--from-sqs", metavar="QUEUE", help="a queue's name, URL or ARN")
+    selection = parser.add_mutually_exclusive_group(required=True)
+    add_key(selection)
+    add = selection.add_argument
+    add("--all", action="store_true", help="redrive all of the consumer's parked keys")
+    add("--from-s3", metavar="s3://BUCKET/PREFIX", help="resend from an S3 on-failure destination")
+    add(
+        "--from-sqs",
+        metavar="QUEUE",
+        help="resend from an SQS on-failure destination (name, URL or ARN)",
+    )
     add = parser.add_argument
-    add("--skip-first", metavar="REASON", help="drop the key's first record; why, for the log")
-    add("--journal", type=Path, metavar="FILE", help="with --from-…: what is done, for a next run")
-    add("--whole-range", action="store_true", help="with --from-sqs: all in the range")
-    add("--dry-run", action="store_true", help="say what would be done")
-    add("--yes", action="store_true", help="do not ask")
+    add("--dry-run", action="store_true", help="show what would happen without changing anything")
+    add("--yes", action="store_true", help="skip the confirmation prompt")
+    _add_repair_arguments(parser)
+    add = parser.add_argument_group("resending discarded batches").add_argument
+    add(
+        "--journal",
+        type=Path,
+        metavar="FILE",
+        help="record progress in FILE, so that a later run skips the records that succeeded",
+    )
+    add(
+        "--whole-range",
+        action="store_true",
+        help="with --from-sqs, send every record in a batch's sequence number range, even if "
+        "some of them were not in the batch",
+    )
     add_lot(parser)
+    compat.add_flags(parser, "redrive")
+
+
+def _add_repair_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("repairing a key's first record").add_argument
+    add(
+        "--replace-first",
+        metavar="FILE",
+        help="replace the record's payload with the content of FILE, keeping its position",
+    )
+    add(
+        "--save-original",
+        type=Path,
+        metavar="FILE",
+        help="where to save the replaced payload (default: original-HASH-REVISION.bin)",
+    )
+    add(
+        "--raw",
+        action="store_true",
+        help="store the replacement byte for byte, without converting or validating text",
+    )
+    add(
+        "--skip-first",
+        nargs="?",
+        const="",
+        metavar="REASON",
+        help="delete the record permanently and log REASON; requires --function",
+    )
+    add(
+        "--sequence",
+        metavar="NUMBER",
+        help="stop unless the first record has this sequence number (NUMBER/SUB in an aggregate)",
+    )
 
 
 def execute(given: argparse.Namespace) -> int:
-    if given.skip_first is not None:
-        if not given.skip_first.strip():
-            raise ShardlaneError("--skip-first needs a reason: a record is dropped for good")
-        if given.function is None or (given.key is None and given.key_hash is None):
-            raise ShardlaneError("--skip-first goes with --function and one --key or --key-hash")
+    compat.apply_skip_reason(given)
+    _validate(given)
     with account(given) as clients:
         if given.from_s3 is not None or given.from_sqs is not None:
             return send_again(given, clients)
-        return _redrive(given, clients, Lot(clients, given))
+        lot = Lot(clients, given)
+        return _redrive_all(given, clients, lot) if given.all else _redrive_key(given, clients, lot)
 
 
-def _redrive(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
-    found = lot.keys(given)
-    if not found:
-        print(wrapped(lot.without(given.key or given.key_hash)))
+def _validate(given: argparse.Namespace) -> None:
+    for name in ("replace_first", "skip_first", "sequence"):
+        if getattr(given, name) is not None and not has_key(given):
+            raise ShardlaneError(f"--{name.replace('_', '-')} requires --key or --key-hash")
+    if given.replace_first is None and (given.raw or given.save_original):
+        raise ShardlaneError("--raw and --save-original require --replace-first")
+    if given.skip_first is None:
+        return
+    if given.replace_first is not None:
+        raise ShardlaneError("specify either --replace-first or --skip-first")
+    if not given.skip_first.strip():
+        raise ShardlaneError("--skip-first requires a reason, because it deletes a record")
+    if given.function is None and not given.dry_run:
+        raise ShardlaneError("--skip-first requires --function")
+
+
+def _redrive_key(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
+    key = lot.find(given)
+    if key is None:
+        print(lot.not_parked(given.key))
+        return 0 if given.replace_first is None else 1
+    head = lot.head(key)
+    first = head and position(head)
+    if given.sequence not in (None, first):
+        raise ShardlaneError(
+            f"the key's first record is {first or 'gone'}, but --sequence is {given.sequence}. "
+            "Nothing was changed"
+        )
+    if given.replace_first is None:
+        proceed = _confirm(given, lot, [key], 1)
+    elif head is None:
+        raise ShardlaneError("the key has no record left to replace")
+    else:
+        proceed = replace_payload(lot, head, given)
+    if not proceed:
+        return 0 if given.dry_run else 1
+    if given.skip_first and first != ((now := lot.head(key)) and position(now)):
+        raise ShardlaneError("the key's first record changed in the meantime. Nothing was deleted")
+    (result,) = _results(given, clients, lot, [[key]])
+    for wait_s in BUSY_WAITS_S:
+        # A skip is never repeated: the other redrive may have handled the record to be skipped.
+        if result.end == "not held" and not (given.skip_first or result.handled):
+            time.sleep(wait_s)
+            (result,) = _results(given, clients, lot, [[key]])
+    return _report([result], 1, in_clear=given.keys)
+
+
+def _redrive_all(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
+    keys = lot.store.keys(lot.consumer, limit=MAX_LISTED_KEYS + 1)
+    if not keys:
+        print(lot.not_parked(None))
         return 0
-    records = counted(sum(each.depth for each in found), "record")
-    what = f"{counted(len(found), 'key')} with {records}"
-    what += ", without the first record" if given.skip_first else ""
-    if given.dry_run:
-        for each in found:
-            print(
-                f"{shown_key(each.key.key, in_clear=given.keys)}  {counted(each.depth, 'record')}"
-            )
-        print(wrapped(f"would redrive {what} through {given.function or 'the function'}"))
-        return 0
-    where = given.function or "the workers"
-    if not agreed(f"Redrive {what} through {where}?", yes=given.yes):
-        return 1
-    left = 0
-    for each in found:
-        end, report = _tried(each, given, clients) if given.function else _now_due(each, lot)
-        print(wrapped(f"{shown_key(each.key.key, in_clear=given.keys)}  {report}"), flush=True)
-        left += end not in ("lifted", "not parked", "due")
-    return 1 if left else 0
+    if len(keys) <= MAX_LISTED_KEYS:
+        keys.sort(key=lambda each: each.since_ms)
+        total, batches = len(keys), batched(keys, 1)
+    else:
+        keys, total = [], lot.store.count_keys(lot.consumer)
+        batches = batched(iter_keys(lot.store, lot.consumer), MAX_LISTED_KEYS)
+    if not _confirm(given, lot, keys, total):
+        return 0 if given.dry_run else 1
+    return _report(_results(given, clients, lot, batches), total, in_clear=given.keys)
 
 
-def _now_due(key: Waiting, lot: Lot) -> tuple[str, str]:
-    """A worker looks for keys that are due once a minute."""
-    if lot.store.reschedule(key.key, UNTRIED):
-        return "due", "a worker tries it within a minute"
-    return "not held", _SAID["not held"]
+def _confirm(given: argparse.Namespace, lot: Lot, listed: list[ParkedKey], total: int) -> bool:
+    depths = [lot.depth(each) for each in listed]
+    what = counted(total, "key") + (f" with {counted(sum(depths), 'record')}" if listed else "")
+    what += f" through {given.function or lot.consumer}"
+    what += ", permanently deleting the first record" if given.skip_first else ""
+    if not given.dry_run:
+        return agreed(f"Redrive {what}?", yes=given.yes)
+    for key, depth in zip(listed, depths, strict=True):
+        print(printable(f"{shown_key(key.key, in_clear=given.keys)}  {counted(depth, 'record')}"))
+    print(wrapped(f"Dry run: would redrive {what}."))
+    return False
 
 
-def _tried(key: Waiting, given: argparse.Namespace, clients: Clients) -> tuple[str, str]:
-    """What became of the key, as the function says; asked again while it had no time to end."""
-    more = {"consumer": key.key.consumer}
-    more |= {"source_arn": key.head.source_arn} if key.head and key.head.source_arn else {}
-    more |= {"skip_first": given.skip_first} if given.skip_first else {}
-    handled, left_out = 0, ""
-    while True:
-        event = redrive_event([key.key.key_hash], **more)
-        try:
-            answer = invoke(clients, given.function, event["Records"])
-        except FunctionFailed as error:
-            return "error", f"error: {error}"
-        said = answer.get(OURS, {}).get("redrive") if isinstance(answer, dict) else None
-        if said is None:
-            raise ShardlaneError(
-                f"{given.function} did not redrive: it has to return what process_partial_response "
-                "returns for a KeyedBatchProcessor"
-            )
-        done = said["keys"].get(key.key.key_hash)
-        if done is None:
-            return "error", f"error: {said.get('error') or 'not tried'}"
-        handled += done["handled"]
-        if done["skipped"]:
-            left_out = f", {done['skipped']} left out"
-            more.pop("skip_first", None)
-        if done["end"] != "no time":
-            said = f"{_SAID[done['end']]}, {counted(handled, 'record')} handled{left_out}"
-            said += f", failed at {done['at']}" if done["at"] else ""
-            if done["reason"]:
-                said += f": {done['reason']}. Correct the handler first; nothing was lost"
-            return done["end"], said
+def _results(
+    given: argparse.Namespace, clients: Clients, lot: Lot, batches: Iterable[list[ParkedKey]]
+) -> Iterator[KeyResult]:
+    if given.function is None:
+        yield from (_schedule(lot, key) for batch in batches for key in batch)
+        return
+    function = FunctionRedrive(clients, lot, given.function)
+    for batch in batches:
+        yield from function.redrive(batch, given.skip_first or "")
+
+
+def _schedule(lot: Lot, key: ParkedKey) -> KeyResult:
+    if make_due(lot.store, key):
+        return KeyResult(key, "due")
+    current = lot.store.key(lot.consumer, key.key_hash)  # it changed after it was listed
+    if current is None:
+        return KeyResult(key, "not parked")
+    return KeyResult(key, "due" if make_due(lot.store, current) else "not held")
+
+
+def _report(results: Iterable[KeyResult], total: int, *, in_clear: bool) -> int:
+    progress, done, failed, handled, summary = Progress(), 0, 0, 0, ""
+    for result in results:
+        has_failed = result.end not in _SUCCESSES
+        done, failed, handled = done + 1, failed + has_failed, handled + result.handled
+        if total <= MAX_LISTED_KEYS or (has_failed and failed <= MAX_LISTED_KEYS):
+            _print_result(result, in_clear)
+        elif has_failed and failed == MAX_LISTED_KEYS + 1:
+            print("Further failures are only counted. `shardlane parked` lists them.")
+        outcome = "scheduled" if result.end == "due" else "succeeded"
+        summary = (
+            f"{done:,} of {max(done, total):,} keys: {done - failed:,} {outcome}, {failed:,} failed"
+        )
+        summary += f", {counted(handled, 'record')} handled" if handled else ""
+        if done < total:
+            progress.update(summary, done / total)
+    if total > 1:
+        print(summary)
+    return 1 if failed else 0
+
+
+def _print_result(result: KeyResult, in_clear: bool) -> None:
+    line = f"{shown_key(result.key.key, in_clear=in_clear)}  {_STATES[result.end]}"
+    if result.handled or result.end in ("lifted", "failed"):
+        line += f", {counted(result.handled, 'record')} handled"
+    line += f", {result.skipped} skipped" if result.skipped else ""
+    print(printable(line), flush=True)
+    if result.reason:
+        where = f"failed at {result.at}: " if result.at else ""
+        print(wrapped(where + result.reason, "  "), flush=True)

@@ -8,63 +8,65 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Callable, Iterator, Sequence
+import shlex
+from collections.abc import Iterator, Sequence
 from collections.abc import Mapping as Fields
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import groupby, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from botocore.exceptions import ClientError
 
 from shardlane.clock import Clock, SystemClock
-from shardlane.errors import ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
-from shardlane_cli.aws import Clients, account, add_account, explained
+from shardlane_cli.advice import Advice, advice, prospect
+from shardlane_cli.aws import Clients, account, account_words, add_account, read_optional
 from shardlane_cli.diagnosis import (
-    ENDED_PATTERN,
-    FILTER_PATTERN,
     Facts,
     Finding,
     Held,
-    Line,
-    Logged,
     Status,
-    advice,
     diagnose,
     find_standstill,
     has_passed,
-    logged,
-    prospect,
     still_failing,
 )
+from shardlane_cli.function_log import ENDED_PATTERN, FILTER_PATTERN, Line, Logged, logged
+from shardlane_cli.lot import MAX_COUNTED_KEYS
 from shardlane_cli.mappings import Mapping, counts, mappings_of
 from shardlane_cli.on_failure import queue
 from shardlane_cli.records import StreamReader
-from shardlane_cli.terminal import duration, moment, pasted, show, shown_key, whole_number, wrapped
+from shardlane_cli.terminal import counted, duration, moment, show, shown_key, whole_number, wrapped
+from shardlane_cli.text import shell_command
 
 NEWEST_LOG_MS = 600_000
-MOST_LOG_PAGES = 10
-"""Of up to 10,000 lines, for the newest minutes first and then for the rest of the window: answers
-come oldest first, and what happened last tells most."""
+"""These minutes get their own search, because results come oldest first."""
+MAX_LOG_SEARCH_S = 15
+"""Limits a search by time: FilterLogEvents can return any number of empty pages."""
 MOST_HELD = 10
 FAILURE = ("last_ms", "invocations", "attempts", "reason")
 
 _NOTHING: Fields[str, Any] = {}
-T = TypeVar("T")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Looks at every event source mapping on a stream and on its consumers: is it moving, how "
-        "late is it, which record holds it up, what its settings will do next, and when data is "
-        "lost. Works for functions with any code. Reads only. Exits with 1 if something is stuck."
+        "Report whether each Kinesis event source mapping is making progress. For a blocked "
+        "mapping, show the record, what Lambda will do next, and when data will be lost. Works "
+        "with any function and changes nothing. Exits with 1 if a mapping is stuck."
     )
-    parser.add_argument("--stream", metavar="STREAM", help="name or ARN (default: all)")
-    window = whole_number(5, 1_440)
-    parser.add_argument("--minutes", type=window, default=60, metavar="N", help="to look back")
-    parser.add_argument("--keys", action="store_true", help="show partition keys, not their hashes")
-    parser.add_argument("--json", action="store_true", help="print JSON")
+    add = parser.add_argument
+    add("--stream", metavar="STREAM", help="stream name or ARN (default: all streams)")
+    add(
+        "--minutes",
+        type=whole_number(5, 1_440),
+        default=60,
+        metavar="N",
+        help="minutes of metrics and logs to read, from 5 to 1440",
+    )
+    add("--keys", action="store_true", help="show partition keys instead of their hashes")
+    add("--json", action="store_true", help="print the report as JSON")
     add_account(parser)
 
 
@@ -74,11 +76,16 @@ def execute(given: argparse.Namespace) -> int:
         facts = FactReader(clients, given.minutes * 60, clock).facts(given.stream)
     now_ms = clock.wall_ms()
     findings = [diagnose(each, now_ms) for each in facts]
+    options = account_words(given)
     if given.json:
-        print(json.dumps([as_json(each, keys=given.keys) for each in findings], indent=2))
+        print(
+            json.dumps(
+                [as_json(each, keys=given.keys, options=options) for each in findings], indent=2
+            )
+        )
     else:
         stuck = "|".join(each.value.upper() for each in Status if each.is_stuck)
-        show(text(findings, now_ms, keys=given.keys), alarming=rf"\b({stuck})\b")
+        show(text(findings, now_ms, keys=given.keys, options=options), alarming=rf"\b({stuck})\b")
     return 1 if any(each.status.is_stuck for each in findings) else 0
 
 
@@ -101,24 +108,32 @@ class FactReader:
 
     def _facts_of(self, mapping: Mapping, mappings: Sequence[Mapping]) -> Facts:
         unread: list[str] = []
-        function = _tried(unread, "function", _NOTHING, lambda: self._function(mapping))
+        function = read_optional(unread, "function", _NOTHING, lambda: self._function(mapping))
         facts = Facts(
             mapping=mapping,
             function=function,
-            counted=_tried(
+            counted=read_optional(
                 unread,
                 "CloudWatch metrics",
                 {},
                 lambda: counts(self.clients, mapping, self.clock.wall_ms() / 1000, self.window_s),
             ),
-            logged=_tried(unread, "log", Logged(), lambda: self._logged(mapping, function)),
-            stream=_tried(unread, "stream", _NOTHING, lambda: self._stream(mapping.stream_arn)),
-            parked_keys=_tried(unread, "parking lot", None, lambda: self._parked_keys(function)),
-            waiting=_tried(unread, "on-failure destination", None, lambda: self._waiting(mapping)),
+            logged=read_optional(
+                unread, "log", Logged(), lambda: self._logged(mapping, function, unread)
+            ),
+            stream=read_optional(
+                unread, "stream", _NOTHING, lambda: self._stream(mapping.stream_arn)
+            ),
+            parked_keys=read_optional(
+                unread, "parking lot", None, lambda: self._parked_keys(function)
+            ),
+            waiting=read_optional(
+                unread, "on-failure destination", None, lambda: self._waiting(mapping)
+            ),
             callers=sum(each.function == mapping.function for each in mappings),
             window_ms=self.window_s * 1000,
         )
-        located = _tried(unread, "records", facts, lambda: self._located(facts))
+        located = read_optional(unread, "records", facts, lambda: self._located(facts))
         return replace(located, unread=tuple(unread))
 
     def _function(self, mapping: Mapping) -> Fields[str, Any]:
@@ -133,23 +148,41 @@ class FactReader:
         summary: dict[str, Any] = found["StreamDescriptionSummary"]
         return summary
 
-    def _logged(self, mapping: Mapping, function: Fields[str, Any]) -> Logged:
+    def _logged(self, mapping: Mapping, function: Fields[str, Any], unread: list[str]) -> Logged:
         now_ms, group = round(self.clock.wall_ms()), _log_group(mapping, function)
         oldest_ms = now_ms - self.window_s * 1000
         middle_ms = max(oldest_ms, now_ms - NEWEST_LOG_MS)
-        newest = self._lines(group, FILTER_PATTERN, startTime=middle_ms)
-        others = self._lines(group, FILTER_PATTERN, startTime=oldest_ms, endTime=middle_ms - 1)
+        newest = self._lines(group, FILTER_PATTERN, unread, startTime=middle_ms)
+        others = self._lines(
+            group, FILTER_PATTERN, unread, startTime=oldest_ms, endTime=middle_ms - 1
+        )
         try:
-            return logged((*newest, *others))
+            return logged((*newest, *(others if oldest_ms < middle_ms else ())))
         except self.clients("logs").exceptions.ResourceNotFoundException:
             return Logged()  # a function that never ran has no log group
 
-    def _lines(self, group: str, pattern: str, **times: int) -> Iterator[Line]:
+    def _lines(self, group: str, pattern: str, unread: list[str], **times: int) -> Iterator[Line]:
+        deadline_s = self.clock.monotonic_s() + MAX_LOG_SEARCH_S
         pages = self.clients("logs").get_paginator("filter_log_events")
-        found = pages.paginate(logGroupName=group, filterPattern=pattern, **times)
-        for page in islice(found, MOST_LOG_PAGES):
+        for page in pages.paginate(logGroupName=group, filterPattern=pattern, **times):
             for event in page["events"]:
                 yield Line(event["timestamp"], event["message"])
+            if "nextToken" in page and self.clock.monotonic_s() >= deadline_s:
+                unread.append(
+                    f"log: the search from {moment(times['startTime'])} stopped after "
+                    f"{MAX_LOG_SEARCH_S} s, so failures may be missing; try a lower --minutes"
+                )
+                return
+
+    def _invocation_times(self, facts: Facts, since_ms: int) -> tuple[int, ...]:
+        """Returns nothing if the search is incomplete, which would look like a recovery."""
+        problems: list[str] = []
+        group = _log_group(facts.mapping, facts.function)
+        lines = self._lines(group, ENDED_PATTERN, problems, startTime=since_ms)
+        times: tuple[int, ...] = read_optional(
+            problems, "log", (), lambda: tuple(sorted(at_ms for at_ms, _ in lines))
+        )
+        return () if problems else times
 
     def _parked_keys(self, function: Fields[str, Any]) -> int | None:
         variables = (function.get("Environment") or {}).get("Variables") or {}
@@ -157,7 +190,7 @@ class FactReader:
         if table is None or consumer is None:
             return None
         store = DynamoDBParkingStore(table, client=self.clients("dynamodb"))
-        return len(store.keys(consumer))
+        return store.count_keys(consumer, limit=MAX_COUNTED_KEYS)
 
     def _waiting(self, mapping: Mapping) -> int | None:
         """How many messages a queue or a bucket holds; of a bucket at most the thousand of one
@@ -188,9 +221,7 @@ class FactReader:
             )
             held = [Held(record) for record in islice(filter(None, first), MOST_HELD)]
             since_ms = max(standstill.since_ms, now_ms - NEWEST_LOG_MS)
-            group = _log_group(facts.mapping, facts.function)
-            ended = self._lines(group, ENDED_PATTERN, startTime=since_ms)
-            invoked = _tried([], "log", (), lambda: tuple(sorted(at_ms for at_ms, _ in ended)))
+            invoked = self._invocation_times(facts, since_ms)
         return replace(facts, held=tuple(held), standstill=standstill, invoked=invoked)
 
 
@@ -199,50 +230,44 @@ def _log_group(mapping: Mapping, function: Fields[str, Any]) -> str:
     return (function.get("LoggingConfig") or {}).get("LogGroup") or f"/aws/lambda/{name}"
 
 
-def _tried(unread: list[str], what: str, otherwise: T, read: Callable[[], T]) -> T:
-    """What ``read`` returns; or ``otherwise``, and the reason goes to ``unread``."""
-    try:
-        with explained():
-            return read()
-    except ShardlaneError as error:
-        unread.append(f"{what}: {error}")
-        return otherwise
-
-
 # --- writing the findings ---------------------------------------------------------------------
 
 
-def text(findings: Sequence[Finding], now_ms: float, *, keys: bool) -> str:
-    """One paragraph a mapping, those of a stream under its name."""
+def text(
+    findings: Sequence[Finding], now_ms: float, *, keys: bool, options: Sequence[str] = ()
+) -> str:
+    """Formats the report by stream. ``options`` are appended to every suggested command."""
     if not findings:
-        return "no event source mapping was found"
+        return "No Kinesis event source mappings were found."
     lines: list[str] = []
     for stream, group in groupby(findings, key=lambda each: each.facts.mapping.stream):
         lines.append(stream)
         for finding in group:
-            lines += _paragraph(finding, now_ms, keys)
+            lines += _paragraph(finding, now_ms, keys, options)
     return "\n".join(lines)
 
 
-def _paragraph(finding: Finding, now_ms: float, keys: bool) -> Iterator[str]:
+def _paragraph(
+    finding: Finding, now_ms: float, keys: bool, options: Sequence[str]
+) -> Iterator[str]:
     facts, mapping, age = finding.facts, finding.facts.mapping, finding.age
-    kind = "standard" if mapping.consumer is None else f"EFO consumer {mapping.consumer}"
-    how = "not called lately: nothing new"
+    kind = "standard" if mapping.consumer is None else f"fan-out consumer {mapping.consumer}"
+    how = "no recent iterator age"
     if age is not None:
-        how = f"{duration(age.value)} late (IteratorAge of {duration(now_ms - age.at_ms)} ago)"
+        how = f"iterator age {duration(age.value)} (measured {duration(now_ms - age.at_ms)} ago)"
     yield _item(f"{mapping.function}  {finding.status.value.upper()}  {how}", "  ")
     yield _item(f"mapping {mapping.uuid} ({kind})")
     if finding.status.is_blocked:
         for held in facts.held:
             yield from _held(_block(held, facts, keys), now_ms)
         if not facts.held:
-            yield _item("at a record that was not found; it is among the oldest unread ones")
+            yield _item("The blocking record was not found. It is among the oldest unread ones.")
             yield from _next(prospect(facts, None)._asdict(), now_ms)
     yield from (_item(each, "    note: ") for each in finding.notes)
     for sentence, command in advice(finding):
         yield _item(sentence + (":" if command else ""), "    do:   ")
         if command:
-            yield pasted(command, " " * 10)
+            yield shell_command([*command.split(), *options], " " * 10)
     yield from (_item(reason, "    not read: ") for reason in facts.unread)
 
 
@@ -251,33 +276,36 @@ def _item(sentence: str, first: str = "    ") -> str:
 
 
 def _held(block: dict[str, Any], now_ms: float) -> Iterator[str]:
-    at = "at" if block["certain"] else "at or soon after"
+    at = "at" if block["certain"] else "near"
     yield _item(f"{at} record {block['sequence_number']}")
     yield _item(
-        f"of {block['shard_id']}, key {block['key']}, {block['size_bytes']:,} bytes, "
+        f"in {block['shard_id']}, key {block['key']}, {block['size_bytes']:,} bytes, "
         f"arrived {moment(block['arrival_ms'])}",
         "      ",
     )
-    standing = f"since {moment(block['since_ms'])} ({duration(now_ms - block['since_ms'])})"
+    standing = f"blocked since {moment(block['since_ms'])} ({duration(now_ms - block['since_ms'])})"
     if block["certain"]:
-        standing += f", {block['invocations']} invocations"
+        standing += f", {counted(block['invocations'], 'invocation')}"
         standing += f", at least {block['attempts']} attempts" if block["attempts"] else ""
-        standing += f", the last {duration(now_ms - block['last_ms'])} ago: {block['reason']}"
+        standing += f", last failure {duration(now_ms - block['last_ms'])} ago: {block['reason']}"
     else:
-        standing += "; found by the iterator age: this record, or one that came with it, fails"
+        standing += "; estimated from the iterator age, so the cause may be before or after it"
     yield _item(standing, "      ")
     yield from _next(block, now_ms)
 
 
 def _next(found: dict[str, Any], now_ms: float) -> Iterator[str]:
     yield from (_item(line, "    next: ") for line in found["next"])
-    for what, name in (("given up by age", "gives_up_ms"), ("lost to retention", "lost_ms")):
+    for what, name in (
+        ("reaches the maximum record age", "gives_up_ms"),
+        ("expires from the stream", "lost_ms"),
+    ):
         if (at_ms := found[name]) is not None:
             left = f"in {duration(at_ms - now_ms)}" if at_ms > now_ms else "now"
             yield _item(f"{what}: {moment(at_ms)} ({left})")
 
 
-def as_json(finding: Finding, *, keys: bool) -> dict[str, Any]:
+def as_json(finding: Finding, *, keys: bool, options: Sequence[str] = ()) -> dict[str, Any]:
     facts, mapping, age = finding.facts, finding.facts.mapping, finding.age
     return {
         "stream": mapping.stream,
@@ -287,13 +315,20 @@ def as_json(finding: Finding, *, keys: bool) -> dict[str, Any]:
         "status": finding.status.value,
         "stuck": finding.status.is_stuck,
         "late_ms": age and age.value,
+        "late_metric": age and "IteratorAge",
         "late_measured_ms": age and age.at_ms,
         "standing_since_ms": facts.standstill and facts.standstill.since_ms,
         "blocks": [_block(each, facts, keys) for each in facts.held if finding.status.is_blocked],
         "notes": list(finding.notes),
-        "advice": [": ".join(filter(None, each)) for each in advice(finding)],
+        "advice": [_one_line(each, options) for each in advice(finding)],
         "not_read": list(facts.unread),
     }
+
+
+def _one_line(item: Advice, options: Sequence[str]) -> str:
+    if not item.command:
+        return item.sentence
+    return f"{item.sentence}: {shlex.join([*item.command.split(), *options])}"
 
 
 def _block(held: Held, facts: Facts, keys: bool) -> dict[str, Any]:

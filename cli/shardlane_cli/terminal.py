@@ -1,35 +1,40 @@
-"""What command lines share: their end, their arguments, and how they write times, keys, tables."""
+"""Argument parsing, exit codes and output formats that both command-line tools share."""
 
 from __future__ import annotations
 
 import argparse
+import io
+import json
 import os
 import re
 import sys
+import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from pathlib import Path
 from textwrap import TextWrapper
 from typing import Any, NoReturn
 
 from shardlane.errors import ShardlaneError
 from shardlane.parking.stores import key_hash
+from shardlane_cli.text import COLUMNS, printable
 
-COLUMNS = 80
 HASH_DIGITS = 12
+PROGRESS_INTERVAL_S = 2.0
 
 
 class _Defaults(argparse.HelpFormatter):
-    """Says what an option is if it is not given."""
+    """Appends each option's default to its help."""
 
     def _get_help_string(self, action: argparse.Action) -> str:
-        known = action.default not in (None, False, argparse.SUPPRESS)
-        return (action.help or "") + (" (default: %(default)s)" if known else "")
+        text = action.help or ""
+        if "(default" in text or action.default in (None, False, "", [], (), argparse.SUPPRESS):
+            return text
+        return f"{text} (default: %(default)s)"
 
 
 class Parser(argparse.ArgumentParser):
-    """argparse's, with a word about what was probably meant."""
+    """An argument parser that suggests the closest match for a misspelled word."""
 
     def __init__(self, *given: Any, **more: Any) -> None:
         super().__init__(*given, **{"formatter_class": _Defaults} | more)
@@ -43,19 +48,24 @@ class Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         wrong = re.search(r"(?:invalid choice: '|unrecognized arguments: )([^\s'=]+)", message)
         choices = [str(each) for action in self._actions for each in action.choices or ()]
-        known = [*self._option_string_actions, *choices]
+        visible = (action for action in self._actions if action.help != argparse.SUPPRESS)
+        known = [*(flag for action in visible for flag in action.option_strings), *choices]
         close = get_close_matches(wrong[1], known, 1) if wrong else []
-        super().error(message + (f"; did you mean {close[0]}?" if close else ""))
+        super().error(printable(message) + (f"; did you mean {close[0]}?" if close else ""))
 
 
 def exit_status(program: str, execute: Callable[[], int], problem: type[Exception]) -> int:
-    """What ``execute`` returns; 2 with a message for a ``problem``, which a person can solve; 1 if
-    nobody reads the output any more; 130 after Ctrl-C. Anything else is raised: whoever looks into
-    it needs the trace."""
+    """Runs a command and returns its exit code.
+
+    A ``problem`` is printed and gives 2, a closed pipe gives 1, and Ctrl-C gives 130. Any other
+    exception is a bug and keeps its traceback.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # its encoding may lack a key's letters
     try:
         return execute()
     except problem as error:
-        print(f"{program}: {error}", file=sys.stderr)
+        print(printable(f"{program}: {error}".expandtabs(), multiline=True), file=sys.stderr)
         return 2
     except BrokenPipeError:
         # Whoever read the output has enough, as `| head` does. Nothing more can be written there,
@@ -68,21 +78,13 @@ def exit_status(program: str, execute: Callable[[], int], problem: type[Exceptio
 
 
 def agreed(question: str, *, yes: bool) -> bool:
-    """Whether the person agrees to a change of the account; ``yes`` says so in advance."""
+    """Asks the user to confirm a change, unless ``yes`` confirms it in advance."""
     if yes:
         return True
     if not sys.stdin.isatty():
-        raise ShardlaneError(f"{question} Nobody is there to ask: give --yes")
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        raise ShardlaneError(f"{question} Standard input is not a terminal; pass --yes to confirm")
+    print(f"{printable(question, multiline=True)} [y/N] ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def text_of(path: str) -> str:
-    """Of a file that a person names; ``-`` is standard input."""
-    try:
-        return sys.stdin.read() if path == "-" else Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ShardlaneError(f"{path} cannot be read: {error}") from error
 
 
 def whole_number(least: int, most: int) -> Callable[[str], int]:
@@ -90,7 +92,9 @@ def whole_number(least: int, most: int) -> Callable[[str], int]:
 
     def number(text: str) -> int:
         if not (text.isascii() and text.isdigit() and least <= int(text) <= most):
-            raise argparse.ArgumentTypeError(f"{text!r}; allowed: {least} to {most}")
+            raise argparse.ArgumentTypeError(
+                f"must be an integer from {least} to {most}, got {text!r}"
+            )
         return int(text)
 
     return number
@@ -107,22 +111,41 @@ def show(text: str, *, alarming: str = "") -> None:
     Console(highlight=False).print(written, soft_wrap=True)
 
 
-def show_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
+def table_lines(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
+    """Returns one line per row. Cells are escaped but never shortened or wrapped."""
+    lines = [[printable(cell) for cell in row] for row in (headings, *rows)]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return ["  ".join([*map(str.ljust, cells, widths), last]) for *cells, last in lines]
 
-    table = Table(box=None, pad_edge=False)
-    for heading in headings:
-        # A column with long text folds; a number or a key stays whole.
-        table.add_column(heading, overflow="fold", no_wrap=heading != headings[-1])
-    for row in rows:
-        table.add_row(*(Text(cell) for cell in row))
-    Console(highlight=False).print(table)
+
+def print_json_list(items: Iterable[Any]) -> None:
+    """Prints an indented JSON array without holding all of it in memory."""
+    separator = "["
+    for item in items:
+        print(separator + json.dumps([item], indent=2)[1:-2], end="")
+        separator = ","
+    print("[]" if separator == "[" else "\n]")
+
+
+class Progress:
+    """Reports on a long task to standard error every few seconds."""
+
+    def __init__(self) -> None:
+        self._started_s = self._printed_s = time.monotonic()
+
+    def update(self, text: str, fraction_done: float = 0.0) -> None:
+        now_s = time.monotonic()
+        if now_s - self._printed_s < PROGRESS_INTERVAL_S:
+            return
+        self._printed_s = now_s
+        if fraction_done:
+            remaining_s = (now_s - self._started_s) * (1 / fraction_done - 1)
+            text += f"; about {duration(1000 * max(1, remaining_s))} left"
+        print(text, file=sys.stderr, flush=True)
 
 
 def wrapped(text: str, first: str = "", indent: str = "  ", columns: int = COLUMNS) -> str:
-    """In lines of 80 columns; ``first`` begins the first one, ``indent`` the others."""
+    """Escapes and wraps text. ``first`` starts the first line and ``indent`` the others."""
     wrapper = TextWrapper(
         columns,
         initial_indent=first,
@@ -130,14 +153,7 @@ def wrapped(text: str, first: str = "", indent: str = "  ", columns: int = COLUM
         break_long_words=False,
         break_on_hyphens=False,
     )
-    return "\n".join(wrapper.wrap(text))
-
-
-def pasted(command: str, indent: str) -> str:
-    """A command in lines that can be pasted into a shell; an option stays with its value."""
-    glued = re.sub(r"(--[\w-]+) (?!--)", "\\1\u00a0", command)
-    lines = wrapped(glued, indent, indent + "  ", COLUMNS - 2).replace("\n", " \\\n")
-    return lines.replace("\u00a0", " ")
+    return "\n".join(wrapper.wrap(printable(text)))
 
 
 def duration(ms: float) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from shardlane import Record
-from shardlane_cli.diagnosis import Facts, Failing, Held
+from shardlane_cli.diagnosis import Facts, Held
+from shardlane_cli.function_log import Failing
 from shardlane_cli.mappings import Counted, Mapping, Point, Series
 
 MINUTE_MS = 60_000

@@ -19,8 +19,8 @@ def refused(code: str, message: str = "said\n  the service") -> ClientError:
 
 
 CASES: list[tuple[Exception, str]] = [
-    (aws.NoCredentialsError(), "no credentials found: sign in, set AWS_PROFILE, or give --profile"),
-    (aws.NoRegionError(), "no region: set AWS_REGION or give --region"),
+    (aws.NoCredentialsError(), "no credentials found: sign in, set AWS_PROFILE, or pass --profile"),
+    (aws.NoRegionError(), "no Region is configured: set AWS_REGION or pass --region"),
     (aws.ProfileNotFound(profile="nope"), "The config profile (nope) could not be found"),
     (
         refused("AccessDeniedException"),
@@ -56,7 +56,7 @@ def test_an_address_that_nobody_answers_at_is_traced_to_its_variable(
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:8")
     assert explanation(error) == str(error)
     monkeypatch.setenv("AWS_ENDPOINT_URL_LAMBDA", "http://127.0.0.1:9")
-    assert '/f" from AWS_ENDPOINT_URL_LAMBDA. If it was a local stack' in explanation(error)
+    assert '/f" from AWS_ENDPOINT_URL_LAMBDA. If that local stack' in explanation(error)
 
 
 def test_a_parking_stores_error_keeps_its_place_and_is_explained() -> None:

@@ -7,19 +7,18 @@ from typing import Any
 
 import pytest
 
+from shardlane_cli.advice import advice, prospect
 from shardlane_cli.diagnosis import (
     TOLERANCE_MS,
     Facts,
-    Logged,
     Standstill,
     Status,
-    advice,
     diagnose,
     find_standstill,
     has_passed,
-    prospect,
     still_failing,
 )
+from shardlane_cli.function_log import Logged
 from shardlane_cli.mappings import Mapping, Point, Series, mapping_from, queries
 from shardlane_cli.stuck import as_json, text
 from tests.cli.made import (
@@ -59,7 +58,25 @@ def standing(minutes: int, periods: int | None = None) -> Standstill:
     return Standstill(from_ms=0, to_ms=0, since_ms=since_ms, periods=periods or minutes)
 
 
+FAN_OUT = mapping(source_arn=CONSUMER_ARN, event_counts=True)
+EARLIER = series(5.0, last_ms=NOW_MS - 30 * MINUTE_MS)
 STATUSES = [
+    (
+        Status.IDLE,
+        facts(
+            mapping=FAN_OUT,
+            counted={"Invocations": EARLIER, "SubscribeToShard.Success": series(1.0)},
+        ),
+    ),
+    (Status.NOT_POLLING, facts(mapping=FAN_OUT, counted={"SubscribeToShard.Success": EARLIER})),
+    (Status.MOVING, facts(mapping=FAN_OUT, counted=BUSY)),
+    (
+        Status.IDLE,
+        facts(
+            mapping=mapping(source_arn=CONSUMER_ARN, cross_account=True),
+            counted={"Invocations": EARLIER},
+        ),
+    ),
     (Status.DISABLED, facts(mapping=mapping(state="Disabled"), held=(held(),))),
     (Status.DISABLED, facts(mapping=mapping(state="Disabling"))),
     (Status.NO_STREAM, facts(stream={"StreamStatus": "DELETING"})),
@@ -246,8 +263,8 @@ def test_a_record_is_passed_when_a_later_batch_was_younger(age_ms: float, passed
 # --- what happens next ------------------------------------------------------------------------
 
 PROSPECTS: list[tuple[str, dict[str, Any], str, str, bool, bool]] = [
-    ("endless", {}, "without end", "those that expire are lost", True, False),
-    ("retries", {"retries": 3}, "up to 3 times", "dropped without a message", False, False),
+    ("endless", {}, "indefinitely", "Expired records are lost", True, False),
+    ("retries", {"retries": 3}, "up to 3 times", "no on-failure destination", False, False),
     (
         "retries to a queue",
         {"retries": 3, "on_failure": QUEUE_ARN},
@@ -256,7 +273,7 @@ PROSPECTS: list[tuple[str, dict[str, Any], str, str, bool, bool]] = [
         False,
         False,
     ),
-    ("age", {"age_s": 600}, "until a record is 600 s old", "dropped", False, True),
+    ("age", {"age_s": 600}, "until a record is 600 s old", "discards", False, True),
     (
         "age to a bucket",
         {"age_s": 600, "on_failure": BUCKET_ARN},
@@ -265,8 +282,8 @@ PROSPECTS: list[tuple[str, dict[str, Any], str, str, bool, bool]] = [
         False,
         True,
     ),
-    ("both", {"retries": 3, "age_s": 600}, "3 times or until", "dropped", False, True),
-    ("age beyond retention", {"age_s": 604_800}, "604800 s", "dropped", True, True),
+    ("both", {"retries": 3, "age_s": 600}, "3 times or until", "discards", False, True),
+    ("age beyond retention", {"age_s": 604_800}, "604800 s", "discards", True, True),
 ]
 
 
@@ -288,9 +305,9 @@ def test_prospect(
 
 
 def test_a_bisect_is_said_to_be_where_it_is() -> None:
-    assert "in halves" in prospect(facts(mapping=mapping(bisect=True)), None).next[1]
+    assert "in half" in prospect(facts(mapping=mapping(bisect=True)), None).next[1]
     reported = prospect(facts(mapping=mapping(bisect=True, partial=True)), None)
-    assert "from the first record that the function reported as failed, " in reported.next[0]
+    assert "from the first failed record" in reported.next[0]
     assert "at that record" in reported.next[1]
 
 
@@ -307,11 +324,11 @@ def told(known: Facts, *, keys: bool = False) -> str:
 def test_the_report_of_a_blocked_mapping_says_all_that_is_asked_within_80_columns() -> None:
     written = told(facts(held=(held(),), counted=BUSY), keys=True)
     for part in (
-        "billing BLOCKED 900 ms late (IteratorAge of 1 min ago)",
-        f"at record {SEQUENCE} of shardId-000000000001, key bob, 16 bytes",
-        "(10 min), 9 invocations, at least 27 attempts, the last 1 min ago: ValueError",
-        "Lambda retries the whole batch without end",
-        "lost to retention: ",
+        "billing BLOCKED iterator age 900 ms (measured 1 min ago)",
+        f"at record {SEQUENCE} in shardId-000000000001, key bob, 16 bytes",
+        "(10 min), 9 invocations, at least 27 attempts, last failure 1 min ago: ValueError",
+        "Lambda retries the whole batch indefinitely",
+        "expires from the stream: ",
         f"shardlane peek --stream order-events --sequence {SEQUENCE}",
         "--maximum-retry-attempts 3",
     ):
@@ -332,15 +349,16 @@ def test_what_was_found_by_its_age_says_that_it_is_inferred() -> None:
     by_age = facts(held=(held(None),), standstill=standing(2))
     written = told(by_age)
     assert "LOOKS BLOCKED" in written
-    assert "found by the iterator age" in written
+    assert "estimated from the iterator age" in written
+    assert f"near record {SEQUENCE}" in written
     (block,) = as_json(diagnose(by_age, NOW_MS), keys=False)["blocks"]
     assert (block["certain"], block["since_ms"]) == (False, NOW_MS - 2 * MINUTE_MS)
 
 
 def test_a_standstill_at_a_record_that_was_not_found_still_says_what_comes_next() -> None:
     written = told(facts(standstill=standing(60)))
-    assert "at a record that was not found" in written
-    assert "next: Lambda retries the whole batch without end" in written
+    assert "The blocking record was not found" in written
+    assert "next: Lambda retries the whole batch indefinitely" in written
 
 
 def test_losses_are_noted_before_troubles() -> None:
@@ -356,39 +374,39 @@ def test_losses_are_noted_before_troubles() -> None:
         logged=Logged(errors=(("KeyError", 6),), not_started="table: throttled"),
     )
     assert diagnose(known, NOW_MS).notes == (
-        "5 records given up and dropped in the last 60 min",
-        "4 records given up and sent to the on-failure destination in the last 60 min",
+        "5 records discarded in the last 60 min",
+        "4 records sent to the on-failure destination in the last 60 min",
         f"messages waiting at {QUEUE_ARN}: 7",
-        "6 invocations of the function failed in the last 60 min",
-        "parked keys: 2 (shardlane parked --function billing)",
+        "failed invocations in the last 60 min: 6",
+        "parked keys: 2",
         "errors in the log: KeyError (6)",
-        "the processor started nothing: table: throttled",
+        "the processor could not start a batch: table: throttled",
     )
 
 
 def test_without_event_counts_what_was_given_up_follows_from_failures_and_retries() -> None:
     known = facts(mapping=mapping(retries=2), counted=counted(Errors=series(3.0, 4.0)))
     assert diagnose(known, NOW_MS).notes[0] == (
-        "about 2 batches given up and dropped without a message in the last 60 min, by the failed "
-        "invocations and 2 retries each"
+        "batches discarded and lost in the last 60 min: about 2 (estimated from failed "
+        "invocations, at 2 retries per batch)"
     )
     named = facts(mapping=mapping(retries=2), logged=Logged(failing=(failing(invocations=3),)))
     assert diagnose(named, NOW_MS).notes[0] == (
-        f"record {SEQUENCE} was given up in the last 60 min: ValueError: a bad amount"
+        f"record {SEQUENCE} was discarded in the last 60 min: ValueError: a bad amount"
     )
 
 
 ADVICE = [
     (facts(mapping=mapping(state="Disabled")), "update-event-source-mapping --enabled"),
     (facts(function={"ReservedConcurrentExecutions": 0}), "delete-function-concurrency"),
-    (facts(counted=counted(Throttles=series(5.0))), "raise the function's reserved concurrency"),
+    (facts(counted=counted(Throttles=series(5.0))), "Raise the function's reserved concurrency"),
     (facts(stream={"StreamStatus": "CREATING"}), "describe-stream-summary"),
     (
         facts(mapping=mapping(event_counts=True), counted=counted(IncomingRecords=series(9.0))),
-        "check that the function's role may read the stream",
+        "Check that the function's role can read the stream",
     ),
     (facts(counted=counted(IteratorAge=series(9e4, 9e4))), "ParallelizationFactor is 1"),
-    (facts(counted=counted(IteratorAge=series(9e4))), "ask again in two minutes"),
+    (facts(counted=counted(IteratorAge=series(9e4))), "Check again in two minutes"),
     (facts(held=(held(),)), "ReportBatchItemFailures"),
     (facts(mapping=mapping(on_failure=QUEUE_ARN), waiting=1), "redrive --from-sqs failed"),
     (facts(mapping=mapping(on_failure=BUCKET_ARN), waiting=1), "redrive --from-s3 s3://failed"),
@@ -467,3 +485,19 @@ def test_metrics_are_asked_with_the_dimensions_that_the_service_gives_them() -> 
     assert asked["mPolledEventCount"] == [{"Name": "EventSourceMappingUUID", "Value": efo.uuid}]
     assert asked["mIncomingRecords"] == [{"Name": "StreamName", "Value": "order-events"}]
     assert "mPolledEventCount" not in {each["Id"] for each in queries(mapping())}
+    assert [each["Value"] for each in asked["mSubscribeToShard_Success"]] == [
+        "order-events",
+        "billing-efo",
+    ]
+
+
+def test_the_report_escapes_users_text_and_its_commands_keep_the_account_options():
+    blocked = held(failing(reason="E: \x1b[2J"), partition_key="\x1b]0;x\x07")
+    finding = diagnose(facts(held=(blocked,), counted=BUSY), NOW_MS)
+    options = ["--profile", "on call"]
+    report = text([finding], NOW_MS, keys=True, options=options)
+    assert report.replace("\n", "").isprintable()
+    assert report.count("--profile 'on call'") == 2
+    fields = as_json(finding, keys=False, options=options)
+    assert fields["advice"][0].endswith("--profile 'on call'")
+    assert fields["late_metric"] == "IteratorAge"

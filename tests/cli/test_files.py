@@ -68,6 +68,8 @@ def test_encoding_and_line_endings_do_not_change_the_result(read, path):
         (read_yaml, "a: 1\nb: \x1b\n", 2, r"'\x1b' is not allowed"),
         (read_yaml, f"a: 1\nb: {DEEP}", 2, "nest"),  # some libyaml versions object first
         (read_yaml, "- " * 2000, 1, "nested"),
+        (read_yaml, "a:\n\tb: 1", 2, "a tab"),
+        (read_toml, "a =\xa01", 1, "a no-break space"),
         (read_yaml, "a: &a [*a]", 1, "nested"),
         (read_yaml, ALIAS_CHAIN, 100, "nested"),
         (read_yaml, ALIASES, 7, "more than 250,000 values"),

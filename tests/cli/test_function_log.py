@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.parking.stores import MemoryParkingStore
-from shardlane_cli.diagnosis import Failing, Line, logged
+from shardlane_cli.function_log import FILTER_PATTERN, Failing, Line, logged
 from tests.support.entries import Context, entry, sequence
 
 SECOND_MS = 1_000
@@ -127,7 +128,7 @@ def test_the_runtimes_errors_and_time_outs_are_counted_by_kind() -> None:
         "START RequestId: 7a3c Version: $LATEST",
     ]
     found = logged(dated(texts))
-    assert dict(found.errors) == {"KeyError": 2, "OrderRefused": 1, "time-out": 1}
+    assert dict(found.errors) == {"KeyError": 2, "OrderRefused": 1, "timeout": 1}
     assert "secret" not in repr(found)
 
 
@@ -152,3 +153,42 @@ def test_a_processor_that_starts_nothing_says_why() -> None:
 )
 def test_any_other_line_says_nothing(text: str) -> None:
     assert logged([Line(1, text)]).failing == ()
+
+
+REQUEST = "4725a167-0000-5731-99c2-c3d0e3dfd770"
+REPORT = f"REPORT RequestId: {REQUEST}\tDuration: 3000.00 ms\tMemory Size: 128 MB"
+
+
+def platform(kind="report", **record):
+    return json.dumps({"type": f"platform.{kind}", "record": {"requestId": REQUEST, **record}})
+
+
+def filtered(texts):
+    terms = re.findall('"(.*?)"', FILTER_PATTERN)
+    return dated([text for text in texts if any(term in text for term in terms)])
+
+
+@pytest.mark.parametrize(
+    ("texts", "kind"),
+    [
+        ([f"{REPORT}\tStatus: timeout\n"], "timeout"),
+        ([f"{REQUEST} Task timed out after 3.00 seconds", f"{REPORT}\tStatus: timeout"], "timeout"),
+        ([f"{REPORT}\tStatus: error\tError Type: Runtime.OutOfMemory"], "Runtime.OutOfMemory"),
+        ([platform("runtimeDone", status="timeout"), platform(status="timeout")], "timeout"),
+        ([platform(status="error", errorType="Runtime.OutOfMemory")], "Runtime.OutOfMemory"),
+        ([json.dumps({"errorType": "KeyError", "errorMessage": "secret"})], "KeyError"),
+    ],
+)
+def test_runtime_failures_are_counted_once_in_text_and_json_logs(texts, kind):
+    healthy = dated([REPORT, platform(status="success"), '{"level": "ERROR", "_aws": {}}'])
+    assert logged(healthy + filtered(texts)).errors == ((kind, 1),)
+
+
+@pytest.mark.parametrize(
+    ("remark", "traceback"),
+    [("", ""), (", which looks like an outage", ""), (", 1 parked", "\rTraceback (most recent")],
+)
+def test_the_wording_of_every_release_is_understood(remark, traceback):
+    text = f"[WARNING] 2 of 9 records failed{remark}; the first: {sequence(2)} E: x{traceback}"
+    (found,) = logged(filtered([text])).failing
+    assert (found.sequence_number, found.reason) == (sequence(2), "E: x")

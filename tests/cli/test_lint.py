@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,16 +13,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane.errors import ShardlaneError
+from shardlane_cli.files import InputError
 from shardlane_cli.inspected import (
     Inspected,
     Reader,
     inspect_template,
-    parse_template,
 )
-from shardlane_cli.lint import lint
+from shardlane_cli.lint_rules import lint
 from shardlane_cli.main import main
 from shardlane_cli.mappings import UNKNOWN, Mapping
-from shardlane_cli.terminal import text_of
+from shardlane_cli.template import Template, parse_template
 from tests.cli.made import QUEUE_ARN
 
 SOUND = Mapping(
@@ -185,7 +186,7 @@ SOURCES: list[tuple[Any, bool | None]] = [
     ({"Fn::Join": [":", ["arn:aws:kinesis:", {"Ref": "AWS::Region"}, "stream/x"]]}, False),
     ({"Fn::ImportValue": "Streams:ExportsOutputFnGetAttOrdersArn"}, False),
     ({"Fn::ImportValue": "Streams:ExportsOutputFnGetAttReaderConsumerARN"}, True),
-    ({"Fn::ImportValue": "Tables:ExportsOutputFnGetAttDynamoDBTableStreamArn"}, None),
+    ({"Fn::ImportValue": "Tables:ExportsOutputFnGetAttDynamoDBTableStreamArn"}, False),
     ({"Ref": "StreamArnParameter"}, False),
     ({"Fn::GetAtt": "Stream.Arn"}, False),
     ({"Ref": "Reader"}, True),
@@ -204,7 +205,7 @@ def test_what_a_mapping_reads_is_known_however_it_is_named(
         "Reader": {"Type": "AWS::Kinesis::StreamConsumer"},
         "M": {"Type": "AWS::Lambda::EventSourceMapping", "Properties": properties},
     }
-    found = inspect_template({"Resources": resources}).readers
+    found = inspect_template(Template({"Resources": resources})).readers
     assert [each.fan_out for each in found] == ([] if fan_out is None else [fan_out])
 
 
@@ -250,19 +251,21 @@ NAMES = [
 )
 def test_no_template_makes_it_fail(type_: str, properties: Any) -> None:
     resources = {"A": {"Type": type_, "Properties": properties}, "B": properties}
-    lint(inspect_template({"Resources": resources}))
+    with suppress(InputError):
+        lint(inspect_template(Template({"Resources": resources})))
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         ("", "has no Resources"),
-        ("{", "is not JSON"),
+        ("{", "t.yaml:1: invalid JSON"),
         ("{}", "has no Resources"),
-        ("a: [", "is not YAML"),
+        ("a: [", "invalid YAML"),
         ("Resources: 7", "has no Resources"),
+        ("service: billing", "run `serverless package`"),
         ("- a", "has no Resources"),
-        ("!!python/object/apply:os.system ['true']", "is not YAML"),
+        ("!!python/object/apply:os.system ['true']", "invalid YAML"),
     ],
     ids=repr,
 )
@@ -271,9 +274,9 @@ def test_what_is_no_template_is_said_to_be_none(text: str, message: str) -> None
         parse_template(text, "t.yaml")
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
-    with pytest.raises(ShardlaneError, match="cannot be read"):
-        text_of(str(tmp_path / "none.yaml"))
+def test_a_file_that_is_not_there(tmp_path, capsys):
+    assert main(["lint", str(tmp_path / "none.yaml")]) == 2
+    assert "none.yaml: cannot read the file" in capsys.readouterr().err
 
 
 def test_the_command_exits_with_1_and_says_reason_and_fix(
@@ -283,8 +286,8 @@ def test_the_command_exits_with_1_and_says_reason_and_fix(
     path.write_text(YAML, encoding="utf-8")
     assert main(["lint", str(path)]) == 1
     written = capsys.readouterr().out
-    assert "FanOut: StartingPosition is LATEST [latest]\n  why: a mapping takes" in written
-    assert "  fix: TRIM_HORIZON" in written
+    assert "FanOut: StartingPosition is LATEST [latest]\n  why: A mapping can" in written
+    assert "  fix: Use TRIM_HORIZON" in written
     assert "in 3 Kinesis mappings, 1 consumer" in written
     main(["lint", str(path), "--ignore", "latest"])
     assert "[latest]" not in capsys.readouterr().out
@@ -306,4 +309,4 @@ def test_a_sound_template_exits_with_0(tmp_path: Path, capsys: pytest.CaptureFix
 @pytest.mark.parametrize("arguments", [[], ["t.json", "--stream", "s"]], ids=["neither", "both"])
 def test_a_template_or_a_stream(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["lint", *arguments]) == 2
-    assert "needs a template or --stream" in capsys.readouterr().err
+    assert "either a template or --stream" in capsys.readouterr().err

@@ -17,6 +17,7 @@ from moto.sqs.models import SQSBackend
 
 from shardlane.errors import ShardlaneError
 from shardlane.record import RawRecord
+from shardlane_cli.journal import Journal
 from shardlane_cli.on_failure import (
     HIDDEN_S,
     OnFailureMessage,
@@ -96,13 +97,13 @@ def ranged(**fields: str) -> str:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("{", "not JSON"),
-        ("null", "no on-failure message of a Kinesis mapping"),
+        ("{", "invalid JSON"),
+        ("null", "not a Kinesis on-failure message"),
         ("{}", "'KinesisBatchInfo' is missing"),
-        ('{"Messages": []}', "no message in it"),
-        (json.dumps(MESSAGE | {"payload": "{"}), "no on-failure message"),
+        ('{"Messages": []}', "list of messages is empty"),
+        (json.dumps(MESSAGE | {"payload": "{"}), "payload.:1: invalid JSON"),
         (json.dumps(MESSAGE | {"KinesisBatchInfo": {"streamArn": "a", "shardId": "b"}}), "missing"),
-        (ranged(startSequenceNumber="1; rm"), "no on-failure message"),
+        (ranged(startSequenceNumber="1; rm"), "not a Kinesis on-failure message"),
     ],
     ids=["broken", "null", "empty", "no messages", "broken payload", "no range", "no number"],
 )
@@ -153,7 +154,8 @@ def test_behind_a_failure_no_record_of_its_key_is_sent_and_the_message_stays() -
     assert function.numbers == [NUMBERS[0], NUMBERS[1], NUMBERS[3]]
     assert not done
     assert report == (
-        "2 handled (unordered), 1 failed, 1 held back behind a failed one: " + f"{NUMBERS[0]}: bad"
+        "2 handled (unordered), 1 failed, 1 not sent because their key failed: "
+        + f"{NUMBERS[0]}: bad"
     )
 
 
@@ -167,17 +169,17 @@ def test_records_without_a_key_are_not_held_back_by_each_other() -> None:
 
 def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    resend("m", BATCH, Function(NUMBERS[0]), path)
+    resend("m", BATCH, Function(NUMBERS[0]), Journal(path))
     with path.open("a", encoding="utf-8") as file:
-        file.write(f"m {NUMBERS[0]}")  # cut off at the end of a line
+        file.write(f"m {NUMBERS[0][:-1]}")  # an interrupted write
     corrected = Function()
-    assert resend("m", BATCH, corrected, path) == (
+    assert resend("m", BATCH, corrected, Journal(path)) == (
         True,
-        "2 handled (unordered), 2 done before",
+        "2 handled (unordered), 2 already done",
     )
     assert corrected.numbers == [NUMBERS[0], NUMBERS[2]]
     other = Function()
-    resend("another message", BATCH, other, path)
+    resend("another message", BATCH, other, Journal(path))
     assert other.numbers == NUMBERS
 
 
@@ -305,8 +307,8 @@ def test_what_is_of_another_function_or_no_message_is_left_alone(
     assert run(account, function="billing") == 1
     said = " ".join(capsys.readouterr().out.split())
     assert (said.count("kept, "), said.count("deleted, ")) == (2, 1)
-    assert "it is of shipping:live" in said
-    assert "not JSON" in said
+    assert "it belongs to function shipping:live" in said
+    assert "invalid JSON" in said
     assert [function for function, _ in account.invoked] == ["billing"]
     assert account.waiting() == 2
 
@@ -340,7 +342,7 @@ def test_a_queue_is_named_by_name_arn_or_url(account: Account) -> None:
 def test_a_bucket_is_named_by_its_url(account: Account) -> None:
     assert bucket(account.s3, "s3://failed")[0] == 0
     for wrong in ("failed", "https://failed/x", "s3:///x"):
-        with pytest.raises(ShardlaneError, match="is not s3://BUCKET"):
+        with pytest.raises(ShardlaneError, match="must be s3://BUCKET"):
             bucket(account.s3, wrong)
 
 

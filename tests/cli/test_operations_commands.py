@@ -37,7 +37,7 @@ HERMETIC = {
     ("arguments", "status", "said"),
     [
         (["--help"], 0, "stuck"),
-        (["stuck"], 2, "botocore is not installed: pip install 'shardlane[cli]'"),
+        (["stuck"], 2, "botocore is not installed. Install the cli extra"),
     ],
     ids=["help", "an account"],
 )
@@ -89,6 +89,7 @@ def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixtur
         (["stcuk"], "did you mean stuck?"),
         (["stuck", "--strem", "orders"], "did you mean --stream?"),
         (["stuck", "--strem=orders"], "did you mean --stream?"),
+        (["lint", "t", "--ignore", "lastest"], "did you mean latest?"),
         (["nothing-like-it"], "(choose from"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
@@ -103,7 +104,7 @@ def test_a_slip_of_the_pen_is_answered_with_what_was_meant(
 @pytest.mark.parametrize(
     ("environment", "said"),
     [
-        ({}, "no region: set AWS_REGION or give --region"),
+        ({}, "set AWS_REGION or pass --region"),
         ({"AWS_REGION": "eu-west-1"}, "no credentials found: sign in, set AWS_PROFILE"),
         ({"AWS_REGION": "eu-west-1", "AWS_PROFILE": "nope"}, "profile (nope) could not be found"),
     ],
@@ -130,10 +131,10 @@ def test_what_is_missing_for_an_account_is_one_line(
     [
         (["redrive"], "one of the arguments --key --key-hash --all --from-s3 --from-sqs"),
         (["redrive", "--all", "--key", "k"], "not allowed with argument"),
-        (["stuck", "--minutes", "4"], "allowed: 5 to 1440"),
-        (["peek", "--sequence", "12x"], "is no sequence number: digits only"),
-        (["peek", "--sequence", "1", "--count", "0"], "allowed: 1 to 10000"),
-        (["lint", "t", "--record-bytes", "0"], "allowed: 1 to 10485760"),
+        (["stuck", "--minutes", "4"], "must be an integer from 5 to 1440"),
+        (["peek", "--sequence", "12x"], "must be 1 to 129 digits, got '12x'"),
+        (["peek", "--sequence", "1", "--count", "0"], "must be an integer from 1 to 10000"),
+        (["lint", "t", "--record-bytes", "0"], "must be an integer from 1 to 10485760"),
     ],
     ids=lambda value: "_".join(value) if isinstance(value, list) else "",
 )
@@ -149,12 +150,12 @@ def test_wrong_arguments_are_named(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["redrive", "--all", "--skip-first", "x", "--function", "f"], "goes with --function and"),
-        (["redrive", "--key", "k", "--skip-first", " "], "--skip-first needs a reason"),
-        (["peek", "--stream", "s", "--region", "eu-west-1"], "needs --stream and --sequence"),
-        (["parked", "--region", "eu-west-1"], "give --function or --table and --consumer"),
-        (["peek", "--message", "/none", "--region", "eu-west-1"], "/none cannot be read"),
-        (["redrive", "--from-s3", "x", "--region", "eu-west-1"], "is not s3://BUCKET"),
+        (["redrive", "--all", "--skip-first", "x", "--function", "f"], "requires --key"),
+        (["redrive", "--key", "k", "--skip-first", " "], "--skip-first requires a reason"),
+        (["peek", "--stream", "s", "--region", "eu-west-1"], "specify --stream and --sequence"),
+        (["parked", "--region", "eu-west-1"], "specify --function, or both --table and --consumer"),
+        (["peek", "--message", "/none", "--region", "eu-west-1"], "/none: cannot read"),
+        (["redrive", "--from-s3", "x", "--region", "eu-west-1"], "must be s3://BUCKET"),
     ],
     ids=lambda value: "_".join(value) if isinstance(value, list) else "",
 )
@@ -194,6 +195,6 @@ def test_a_person_is_asked_and_only_yes_is_yes(
 
 def test_without_a_terminal_nothing_is_assumed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
-    with pytest.raises(ShardlaneError, match="Nobody is there to ask: give --yes"):
+    with pytest.raises(ShardlaneError, match="pass --yes"):
         agreed("Delete 3 objects?", yes=False)
     assert agreed("Delete 3 objects?", yes=True)

@@ -14,14 +14,11 @@ from shardlane.clock import SystemClock
 from shardlane.errors import ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.stores import Tries, key_hash
-from shardlane_cli import parked as parked_command
-from shardlane_cli import redrive
+from shardlane_cli import function_redrive
+from shardlane_cli import lot as lot_options
 from shardlane_cli.main import main
 from tests.cli.made import STREAM_ARN
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
-from tests.shardlane.parking.table_fixtures import credentials, dynamodb, one_dynamodb
-
-__all__ = ["credentials", "dynamodb", "one_dynamodb"]
 
 LOT = ("--table", TABLE, "--consumer", CONSUMER)
 NOW_MS = 1_780_000_001_000 + 3 * 60_000
@@ -41,8 +38,6 @@ def say(
         found = main([command, *arguments, *LOT])
         written = capsys.readouterr()
         assert found == status, written
-        widest = max((len(line) for line in written.out.splitlines()), default=0)
-        assert widest <= 80 or "--json" in arguments
         return " ".join((written.out + written.err).replace(" \\\n", "\n").split())
 
     return said
@@ -63,10 +58,10 @@ def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
     dynamodb.park_behind(CONSUMER, ALICE, [parked(3), parked(4)])
     tried(dynamodb, alice=soon, bob=given_up)
     written = say("parked", "--keys")
-    assert "KEY SINCE RECORDS TRIES NEXT TRY REASON" in written
+    assert "AGE RECORDS ATTEMPTS STATE NEXT RETRY KEY" in written
     assert written.index("alice") < written.index("bob")
-    assert "3 3 in 1 min 1 s ValueError: x" in written
-    assert "1 30 redrive it RuntimeError: boom" in written
+    assert r"3 3 waits in 1 min 1 s alice ValueError:\n x" in written
+    assert "1 30 waits in 1 h bob RuntimeError: boom" in written
     assert "alice" not in say("parked")
     alice, bob = json.loads(say("parked", "--json"))
     assert (alice["key_hash"], alice["records"], alice["attempts"]) == (ALICE, 3, 3)
@@ -74,8 +69,8 @@ def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
 
 
 def test_an_empty_lot_says_so(say: Say) -> None:
-    assert say("parked") == "no key is parked"
-    assert say("parked", "--key", "alice") == f"no key is parked for {CONSUMER}"
+    assert say("parked") == f"No keys are parked for {CONSUMER}."
+    assert say("parked", "--key", "alice") == f"No keys are parked for {CONSUMER}."
 
 
 def test_a_key_that_is_not_parked_is_told_from_those_that_are(
@@ -84,9 +79,9 @@ def test_a_key_that_is_not_parked_is_told_from_those_that_are(
     dynamodb.park_first(parked_key(), parked(1))
     for command in ("parked", "redrive"):
         said = say(command, "--key", "alicia")
-        assert said == f"no key 'alicia' is parked for {CONSUMER} (1 other is)"
+        assert said == f"Key 'alicia' is not parked for {CONSUMER}. Parked keys: 1."
     dynamodb.park_first(parked_key("bob"), parked(2, "bob"))
-    assert "(2 others are)" in say("parked", "--key", "alicia")
+    assert "Parked keys: 2." in say("parked", "--key", "alicia")
     assert say("parked", "--key", "alicia", "--json") == "[]"
 
 
@@ -98,9 +93,9 @@ def test_the_records_of_a_key_are_listed_without_their_payload(
     dynamodb.park_behind(CONSUMER, ALICE, [large])
     written = say("parked", "--key", "alice")
     assert "8 bytes" in written
-    assert "over 350,000 bytes" in written
+    assert "stored separately" in written
     assert f"{large.sequence_number}/7" in written
-    assert "x" * 77 + "…" in written
+    assert "x" * 200 in written
     records = json.loads(say("parked", "--key", "alice", "--json"))
     assert [each["size_bytes"] for each in records] == [8, None]
     assert "secret" not in written + str(records)
@@ -114,7 +109,7 @@ def test_a_key_is_found_by_the_start_of_its_hash(say: Say, dynamodb: DynamoDBPar
 
 @pytest.mark.parametrize(
     ("start", "said"),
-    [("ab", "at least 6 hexadecimal"), ("nothex!", "at least 6"), ("000000", "0 parked keys have")],
+    [("ab", "6 to 64 hexadecimal"), ("nothex!", "6 to 64"), ("000000", "no parked key has")],
     ids=str,
 )
 def test_a_start_that_names_no_key_is_refused(start: str, said: str, say: Say) -> None:
@@ -126,12 +121,12 @@ def test_a_parked_key_says_why_and_how_to_try_it_now(
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
     written = say("parked", "--key", "alice", "--function", "billing")
-    assert "which began with: RuntimeError: boom. Next try: within 1 min." in written
+    assert "Next retry: within 1 min Error: RuntimeError: boom" in written
     assert written.endswith(f"redrive --function billing {' '.join(LOT)} --key alice")
     by_hash = say("parked", "--key-hash", ALICE[:12], "--region", "eu-west-1")
     assert by_hash.endswith(f"{' '.join(LOT)} --key-hash {ALICE[:12]} --region eu-west-1")
     dynamodb.acquire(dynamodb.keys(CONSUMER)[0], "me", NOW_MS, NOW_MS + 1)
-    assert "Next try: right now." in say("parked", "--key", "alice")
+    assert "Next retry: right now" in say("parked", "--key", "alice")
 
 
 class OneFunction:
@@ -152,8 +147,8 @@ def lot(clients: Any, *arguments: str) -> tuple[str, str]:
     import argparse
 
     parser = argparse.ArgumentParser()
-    parked_command.add_lot(parser)
-    found = parked_command.Lot(clients, parser.parse_args(arguments))
+    lot_options.add_lot(parser)
+    found = lot_options.Lot(clients, parser.parse_args(arguments))
     return found.table, found.consumer
 
 
@@ -165,14 +160,14 @@ def test_the_lot_is_given_or_the_functions() -> None:
 
 
 def test_a_lot_that_nobody_names_is_asked_for() -> None:
-    with pytest.raises(ShardlaneError, match="which parking lot"):
+    with pytest.raises(ShardlaneError, match="specify --function"):
         lot(OneFunction())
-    with pytest.raises(ShardlaneError, match="billing parks nothing, unless its code names a"):
+    with pytest.raises(ShardlaneError, match="billing does not set PARKING_TABLE"):
         lot(OneFunction(), "--function", "billing")
 
 
 @pytest.mark.parametrize(
-    ("may_list", "known"), [(True, "; streams are read by: billing"), (False, "")]
+    ("may_list", "known"), [(True, "; functions with a Kinesis mapping: billing"), (False, "")]
 )
 def test_a_function_that_is_not_there_is_told_from_those_that_read_a_stream(
     may_list: bool, known: str
@@ -187,7 +182,7 @@ def test_a_function_that_is_not_there_is_told_from_those_that_read_a_stream(
             answers.add_client_error("list_event_source_mappings", "AccessDeniedException")
         with pytest.raises(ShardlaneError) as caught:
             lot(lambda service: client, "--function", "biling")
-    assert str(caught.value) == f"there is no function 'biling' in eu-west-1{known}"
+    assert str(caught.value) == f"function 'biling' was not found in eu-west-1{known}"
 
 
 # --- redrive ----------------------------------------------------------------------------------
@@ -209,12 +204,12 @@ def test_each_key_is_asked_for_until_the_function_had_time_for_it(
         done = {"end": end, "handled": handled, "skipped": 0, "reason": reason, "at": at}
         return {"shardlane": {"redrive": {"keys": {asked[-1]["keys"][0]: done}}}}
 
-    monkeypatch.setattr(redrive, "invoke", invoke)
+    monkeypatch.setattr(function_redrive, "invoke", invoke)
     written = say("redrive", "--all", "--function", "billing", "--yes", "--keys", status=1)
     assert written == (
         "alice no longer parked, 42 records handled "
-        "bob still parked, 0 records handled, failed at 4711: KeyError: 'id'. "
-        "Correct the handler first; nothing was lost"
+        "bob still parked, 0 records handled failed at 4711: KeyError: 'id' "
+        "2 of 2 keys: 1 succeeded, 1 failed, 42 records handled"
     )
     assert [each["keys"] for each in asked] == [[ALICE], [ALICE], [key_hash("bob")]]
     assert all(each["consumer"] == CONSUMER for each in asked)
@@ -232,9 +227,9 @@ def test_a_first_record_is_left_out_once_and_with_its_reason(
         done = {"end": end, "handled": 0, "skipped": skipped, "reason": "", "at": None}
         return {"shardlane": {"redrive": {"keys": {ALICE: done}}}}
 
-    monkeypatch.setattr(redrive, "invoke", invoke)
+    monkeypatch.setattr(function_redrive, "invoke", invoke)
     skip = ("--skip-first", "a test", "--function", "billing", "--yes")
-    assert "no longer parked, 0 records handled, 1 left out" in say(
+    assert "no longer parked, 0 records handled, 1 skipped" in say(
         "redrive", "--key", "alice", *skip
     )
     assert asked == ["a test", "a test", None]
@@ -245,9 +240,9 @@ def test_a_function_that_does_not_know_the_event_is_named(
     answer: Any, say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
-    monkeypatch.setattr(redrive, "invoke", lambda *given: answer)
+    monkeypatch.setattr(function_redrive, "invoke", lambda *given: answer)
     said = say("redrive", "--key", "alice", "--function", "billing", "--yes", status=2)
-    assert "billing did not redrive: it has to return what process_partial_response" in said
+    assert "billing did not report a redrive" in said
 
 
 def test_for_workers_a_key_is_made_due(say: Say, dynamodb: DynamoDBParkingStore) -> None:
@@ -255,6 +250,6 @@ def test_for_workers_a_key_is_made_due(say: Say, dynamodb: DynamoDBParkingStore)
     dynamodb.park_first(parked_key(), parked(1))
     tried(dynamodb, alice=given_up)
     assert "would redrive 1 key with 1 record" in say("redrive", "--all", "--dry-run")
-    assert "a worker tries it within a minute" in say("redrive", "--key", "alice", "--yes")
+    assert "scheduled for the consumer's next redrive" in say("redrive", "--key", "alice", "--yes")
     (found,) = dynamodb.keys(CONSUMER)
     assert found.tries.is_due(NOW_MS)

@@ -13,8 +13,10 @@ import pytest
 from shardlane import Record
 from shardlane_cli.main import main
 from shardlane_cli.on_failure import messages_in, records_of
-from shardlane_cli.peek import described, kind_of, payload_text
-from shardlane_cli.terminal import counted, duration, moment, pasted, shown_key
+from shardlane_cli.payloads import kind_of, payload_text
+from shardlane_cli.peek import described
+from shardlane_cli.terminal import counted, duration, moment, shown_key
+from shardlane_cli.text import shell_command
 from tests.cli.test_on_failure import MESSAGE
 from tests.support.entries import entry, sequence
 from tests.support.packed import packed
@@ -42,6 +44,9 @@ def record(data: bytes, key: Any = "alice@example.org") -> Record:
         (b"null", "JSON null"),
         (b"hello", "text that is not JSON"),
         (b"", "empty"),
+        (b"\xef\xbb\xbf{}", "JSON object with a byte order mark"),
+        ("{}".encode("utf-16"), "JSON object in UTF-16"),
+        (b"[" * 100_000 + b"]" * 100_000, "text with brackets nested more than 100 levels deep"),
         (b"\xff\x00", "binary (not UTF-8 at byte 0)"),
         (gzip.compress(b"{}", mtime=0), "gzip"),
     ],
@@ -63,7 +68,7 @@ def test_key_and_payload_are_shown_only_if_asked_for(
         monkeypatch.setattr(sys, "stdin", io.StringIO(json.dumps(MESSAGE | {"payload": payload})))
         assert main(["peek", "--message", "-", *options]) == 0
         said = capsys.readouterr()
-        assert "3 records given up at 2026-11-30T08:00:00.000Z after 4" in " ".join(
+        assert "3 records discarded at 2026-11-30T08:00:00.000Z after 4" in " ".join(
             said.err.split()
         )
         assert all(sequence(n) in said.out for n in range(3))
@@ -78,6 +83,8 @@ def test_a_record_without_a_key_has_none() -> None:
 def test_a_payload_cannot_give_orders_to_the_terminal() -> None:
     assert payload_text(b"\x1b[2Jhello\nworld") == "\\x1b[2Jhello\nworld"
     assert payload_text(b"\xff") == "/w=="
+    assert payload_text(b'"\\u009b2J"') == '"\\x9b2J"'
+    assert payload_text(b"[" * 2000) == "[" * 2000
 
 
 def test_a_damaged_entry_is_shown_as_far_as_it_can_be_read() -> None:
@@ -118,7 +125,7 @@ def test_wording() -> None:
 
 def test_a_long_command_is_broken_where_a_shell_goes_on() -> None:
     command = f"shardlane peek --stream {'orders' * 5} --keys --sequence {'4' * 56}"
-    lines = pasted(command, "  ").split(" \\\n")
+    lines = shell_command(command.split(), "  ").split(" \\\n")
     assert lines[1].startswith("    --sequence 4")
     assert max(map(len, lines)) <= 78
     assert " ".join(line.strip() for line in lines) == command

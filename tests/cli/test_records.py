@@ -143,5 +143,5 @@ def test_a_stream_is_named_by_name_or_arn() -> None:
     assert stream_arn(clients, STREAM_ARN) == STREAM_ARN
     with Stubber(client) as answers:
         answers.add_client_error("describe_stream_summary", "ResourceNotFoundException")
-        with pytest.raises(ShardlaneError, match="there is no stream 'none' in eu-west-1"):
+        with pytest.raises(ShardlaneError, match="stream 'none' was not found in eu-west-1"):
             stream_arn(clients, "none")

@@ -13,8 +13,10 @@ import pytest
 from botocore.stub import ANY, Stubber
 
 from shardlane.errors import ShardlaneError
+from shardlane_cli.advice import prospect
 from shardlane_cli.aws import explained
-from shardlane_cli.diagnosis import Facts, Status, diagnose, prospect
+from shardlane_cli.diagnosis import Facts, Status, diagnose
+from shardlane_cli.mappings import mappings_of
 from shardlane_cli.stuck import FactReader
 from tests.cli.made import MINUTE_MS, NOW_MS, QUEUE_ARN, SEQUENCE, STREAM_ARN
 from tests.support.stepped_clock import SteppedClock
@@ -236,3 +238,36 @@ def test_a_function_that_never_ran_has_no_log_and_that_is_no_error() -> None:
     (found,) = facts(account)
     assert found.unread == ()
     assert found.function == {"Timeout": 30}
+
+
+@pytest.mark.parametrize("has_time", [True, False])
+def test_a_log_search_is_limited_by_time_and_says_when_it_was_cut_short(has_time, monkeypatch):
+    account = Account()
+    mapped(account, MAPPING | {"DestinationConfig": {}})
+    measured(account)
+    account.add("lambda", "get_function_configuration", {"Timeout": 30})
+    account.add("lambda", "get_function_concurrency", {})
+    for page in range(30 if has_time else 1):
+        account.add("logs", "filter_log_events", {"events": [], "nextToken": str(page)})
+    if has_time:
+        event = {"timestamp": NOW_MS, "message": "[ERROR] KeyError: 'id'"}
+        account.add("logs", "filter_log_events", {"events": [event]})
+    else:
+        monkeypatch.setattr("shardlane_cli.stuck.MAX_LOG_SEARCH_S", 0)
+    account.add("logs", "filter_log_events", {"events": []})
+    shaped(account)
+    (found,) = facts(account)
+    assert found.logged.errors == ((("KeyError", 1),) if has_time else ())
+    assert ("failures may be missing" in str(found.unread)) is not has_time
+
+
+def test_mappings_on_another_accounts_stream_are_found_without_listing_its_consumers():
+    account, shared = Account(), STREAM_ARN.replace("123456789012", "999999999999")
+    account.deny("kinesis", "list_stream_consumers")
+    sources = [shared, f"{shared}/consumer/billing:1", f"{shared}-2", STREAM_ARN]
+    listed = [MAPPING | {"EventSourceArn": each} for each in sources]
+    account.add("lambda", "list_event_source_mappings", {"EventSourceMappings": listed})
+    with account.active():
+        found = mappings_of(account, shared)
+    assert [each.source_arn for each in found] == sources[:2]
+    assert all(each.cross_account for each in found)

@@ -66,7 +66,7 @@ def test_stuck_names_the_record_that_blocks_and_what_its_settings_will_do(
     assert block["invocations"] >= 2
     assert block["reason"] == "ValueError: a bad amount"
     assert block["certain"]
-    assert "without end" in block["next"][0]
+    assert "indefinitely" in block["next"][0]
     assert block["lost_ms"] == block["arrival_ms"] + 48 * 3_600_000
     assert not found["not_read"]
 
@@ -74,7 +74,8 @@ def test_stuck_names_the_record_that_blocks_and_what_its_settings_will_do(
 def test_stuck_leaves_the_one_that_parks_alone(stage: Stage, poison: str) -> None:
     (found,) = status_of(stage, "park")
     assert (found["stuck"], found["blocks"]) == (False, [])
-    assert "parked keys: 1 (shardlane parked --function park)" in found["notes"]
+    assert "parked keys: 1" in found["notes"]
+    assert "List the parked keys: shardlane parked --function park" in found["advice"]
 
 
 def test_stuck_tells_what_a_function_with_any_code_gave_up(stage: Stage, poison: str) -> None:
@@ -152,13 +153,16 @@ def test_an_endpoint_that_is_given_goes_before_those_of_the_environment(
     endpoint = stage.variables["AWS_ENDPOINT_URL_DYNAMODB"]
     (found,) = stage.shardlane_json("parked", *LOT, "--endpoint-url", endpoint)
     assert found["key_hash"] == key_hash("bob")
+    suggestions = stage.shardlane("parked", *LOT, "--key", "bob", "--endpoint-url", endpoint)
+    assert suggestions.count(f"--endpoint-url {endpoint}") == 3
 
 
 def test_a_parked_key_says_how_to_set_it_going(stage: Stage, poison: str) -> None:
     written = stage.shardlane("parked", "--function", "park", "--key", "bob")
-    assert f"{BOB} is parked since" in written
+    assert BOB in written
+    assert "in handle" in written
     assert "shardlane redrive --function park --key bob" in written
-    assert "no key 'alice' is parked" in stage.shardlane("parked", *LOT, "--key", "alice")
+    assert "Key 'alice' is not parked" in stage.shardlane("parked", *LOT, "--key", "alice")
 
 
 def test_lint_looks_at_the_mappings_of_the_stream_and_its_consumers(
@@ -179,8 +183,8 @@ def test_nothing_is_written_without_an_answer(stage: Stage, poison: str) -> None
         ("redrive", "--from-sqs", "failed"),
         ("redrive", "--from-s3", "s3://kept"),
     ):
-        assert "Nobody is there to ask: give --yes" in stage.shardlane(*command, status=2)
-        assert "give --yes" not in stage.shardlane(*command, "--dry-run")
+        assert "pass --yes" in stage.shardlane(*command, status=2)
+        assert "pass --yes" not in stage.shardlane(*command, "--dry-run")
     assert len(parked_records(stage)) == 3
     assert kept_objects(stage)
 
@@ -191,7 +195,7 @@ def test_a_record_that_will_never_pass_is_skipped_with_a_reason(stage: Stage, po
     eventually(lambda: len(stage.shardlane_json("parked", *LOT, "--key", "eve")) == 2)
     redrive = ("redrive", "--function", "park", "--key", "eve", "--yes")
     written = stage.shardlane(*redrive, "--skip-first", "test data")
-    assert "no longer parked, 1 record handled, 1 left out" in written
+    assert "no longer parked, 1 record handled, 1 skipped" in written
     assert stage.shardlane_json("parked", *LOT, "--key", "eve") == []
 
 
@@ -199,7 +203,7 @@ def test_the_record_is_redriven_when_the_handler_is_mended(stage: Stage, poison:
     """Last in this module: it mends the handlers."""
     redrive = ("redrive", "--function", "park", "--key-hash", key_hash("bob")[:8], "--yes")
     said = " ".join(stage.shardlane(*redrive, status=1).split())
-    assert f"0 records handled, failed at {poison}: ValueError: a bad amount" in said
+    assert f"0 records handled failed at {poison}: ValueError: a bad amount" in said
     assert parked_records(stage)[0]["attempts"] == 4
     sqs = ("redrive", "--from-sqs", "failed", "--yes", "--function", "plain")
     s3 = ("redrive", "--from-s3", "s3://kept/aws/lambda", "--yes")

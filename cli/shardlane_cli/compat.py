@@ -1,0 +1,104 @@
+"""Keeps the flags and the deployed functions of release 1cff22f working."""
+
+from __future__ import annotations
+
+import argparse
+import random
+from typing import Any
+
+from botocore.exceptions import ClientError
+
+from shardlane import FailurePolicy, ParkingLot, Record
+from shardlane.clock import SystemClock
+from shardlane.errors import ShardlaneError
+from shardlane.parking.redrive import Redrive
+from shardlane.policy import Policies
+from shardlane.record import OURS
+from shardlane_cli.aws import Clients, FunctionFailed, function_timeout_s, invoke, redrive_report
+from shardlane_cli.lot import Lot
+
+_BUCKET = {"note": "omit it, because each parked record stores the location of its payload"}
+_FLAGS: dict[str, dict[str, dict[str, Any]]] = {
+    "consume": {
+        "--parking-bucket": _BUCKET,
+        "--redrive": {"note": "use `shardlane redrive --all` instead", "nargs": 0},
+    },
+    "peek": {"--shard": {"note": "omit it, because the sequence number identifies the shard"}},
+    "redrive": {"--bucket": _BUCKET, "--reason": {"note": "use --skip-first REASON instead"}},
+    "why": {"--bucket": _BUCKET},
+}
+
+
+class _DeprecatedFlag(argparse.Action):
+    def __init__(self, *arguments: Any, note: str, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._note = note
+
+    def __call__(self, parser: Any, namespace: Any, values: Any, option_string: Any = None) -> None:
+        setattr(namespace, self.dest, True if self.nargs == 0 else values)
+        namespace.deprecated = {**getattr(namespace, "deprecated", {}), option_string: self._note}
+
+
+def add_flags(parser: argparse.ArgumentParser, command: str) -> None:
+    """Adds the command's deprecated flags, hidden from its help. ``main`` warns about them."""
+    for flag, options in _FLAGS[command].items():
+        parser.add_argument(flag, action=_DeprecatedFlag, help=argparse.SUPPRESS, **options)
+
+
+def apply_skip_reason(given: argparse.Namespace) -> None:
+    """Translates ``--skip-first --reason TEXT`` to ``--skip-first TEXT``."""
+    if given.reason is not None:
+        if given.skip_first is None:
+            raise ShardlaneError("--reason requires --skip-first; it does not select keys")
+        given.skip_first = given.skip_first or given.reason
+
+
+def needs_old_protocol(error: FunctionFailed) -> bool:
+    """Recognizes how 1cff22f rejects a current redrive request, before running any record."""
+    return "the redrive's marker is damaged" in str(error)
+
+
+def redrive_record_by_record(
+    clients: Clients, lot: Lot, function: str, key_hash: str, skip_first: str
+) -> Any:
+    """Holds the key from this process and sends each record in its own invocation.
+
+    Returns the report that a current function would return. If an invocation's outcome is unknown,
+    the hold is left to expire, because the handler may still be running.
+    """
+    run = Redrive(
+        ParkingLot(consumer=lot.consumer, store=lot.store),
+        Policies(FailurePolicy.stop()),
+        clock=SystemClock(),
+        draw=random.random,
+        hold_ms=1000 * function_timeout_s(clients, function),
+        keys=[key_hash],
+        skip_first=skip_first,
+        page_size=1,
+    )
+    marker = {"consumer": lot.consumer, "key_hash": key_hash, "holder": run.holder}
+    try:
+        while records := run.claim():
+            run.commit({0: _send(clients, function, records[0], marker)})
+    except ClientError as error:
+        if error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500) < 500:
+            run.close()  # Lambda rejected the request
+        raise
+    return redrive_report(run.close())
+
+
+def _send(
+    clients: Clients, function: str, record: Record, marker: dict[str, str]
+) -> FunctionFailed | None:
+    entry = record.to_event()
+    try:
+        response = invoke(
+            clients, function, [{**entry, OURS: {**entry.get(OURS, {}), "redrive": marker}}]
+        )
+    except FunctionFailed as error:
+        return error.with_traceback(None)  # this process's frames say nothing about the handler
+    if (report := redrive_report(response)) is None:
+        return FunctionFailed("the handler must return the result of process_partial_response")
+    if response.get("batchItemFailures"):
+        return FunctionFailed(report.get("reason") or "the record was not processed")
+    return None

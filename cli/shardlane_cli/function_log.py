@@ -1,0 +1,147 @@
+"""Extracts failures from a function's log, whichever shardlane release wrote it."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+FILTER_PATTERN = (
+    '?"records failed" ?"was started" ?"[ERROR]" ?"Task timed out" '
+    '?"Status: error" ?"errorType" ?"timeout"'
+)
+"""For ``FilterLogEvents``: any of these. What comes back is read strictly, so that a service that
+does not filter costs time and nothing else."""
+ENDED_PATTERN = '?"REPORT RequestId" ?"platform.report"'
+"""The runtime's own line at the end of each invocation, as text or JSON."""
+LOGGED_MS = 15_000
+"""A line is nearly always found in the log within this."""
+_FAILED = re.compile(
+    r"\d+ of \d+ records failed[^;]*; the first: (?P<sequence_number>\d{20,}) (?P<reason>[^;\r\n]*)"
+)
+_NOT_STARTED = re.compile(r"none of \d+ records was started: (?P<reason>[^\r\n]+)")
+_ERROR = re.compile(r"^\[ERROR\]\s+(?:\S+Z\s+\S+\s+)?(?P<kind>[A-Za-z_][\w.]*)")
+_REPORT = re.compile(
+    r"REPORT RequestId.*\sStatus: (?P<status>\w+)(?:\s+Error Type: (?P<kind>\S+))?"
+)
+_REQUEST_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+class Line(NamedTuple):
+    at_ms: int
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failing:
+    """What the log says about one record that fails invocation after invocation."""
+
+    sequence_number: str
+    first_ms: int
+    last_ms: int
+    invocations: int = 1
+    longest_gap_ms: int = 0
+    """Between two of its lines: how long the mapping pauses before it tries again."""
+    attempts: int | None
+    """Of the handler, if the lines say them all."""
+    reason: str
+
+    @property
+    def due_ms(self) -> int:
+        """By when its next failure is in the log: pauses grow by a factor of two at most."""
+        return self.last_ms + 2 * self.longest_gap_ms + LOGGED_MS
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Logged:
+    failing: tuple[Failing, ...] = ()
+    """By the time of their last line."""
+    not_started: str | None = None
+    """Why the processor last started nothing at all."""
+    errors: tuple[tuple[str, int], ...] = ()
+    """Kinds of errors that invocations ended with, and how often. A message may hold a payload."""
+
+
+def logged(lines: Iterable[Line]) -> Logged:
+    """From ``KeyedBatchProcessor``'s lines, one an invocation, as JSON or text, and from the
+    runtime's own about errors and time-outs, in whatever order they come."""
+    failing: dict[str, Failing] = {}
+    errors: dict[tuple[object, str], str] = {}  # several lines can report one timeout
+    not_started = None
+    for index, (at_ms, text) in enumerate(sorted(lines)):
+        fields = _json(text)
+        message = str(fields.get("message", "")) if fields else text
+        if seen := _failing(at_ms, fields, message):
+            failing[seen.sequence_number] = _added(failing.get(seen.sequence_number), seen)
+        elif found := _NOT_STARTED.search(message):
+            not_started = found["reason"].strip()
+        elif kind := _error_kind(text, fields):
+            request = _REQUEST_ID.search(text)
+            errors[request[0] if request and kind == "timeout" else index, kind] = kind
+    return Logged(
+        failing=tuple(sorted(failing.values(), key=lambda each: each.last_ms)),
+        not_started=not_started,
+        errors=tuple(Counter(errors.values()).most_common()),
+    )
+
+
+def _error_kind(text: str, fields: dict[str, Any]) -> str | None:
+    """Returns the error type that the runtime reports, in the text or the JSON log format."""
+    if "Task timed out after " in text:
+        return "timeout"
+    if fields.get("type") == "platform.report" and isinstance(fields.get("record"), dict):
+        status, kind = fields["record"].get("status"), fields["record"].get("errorType")
+    elif found := _REPORT.match(text):
+        status, kind = found["status"], found["kind"]
+    elif found := _ERROR.match(text):
+        status, kind = "error", found["kind"]
+    else:
+        status, kind = None, fields.get("errorType")
+    if status == "timeout":
+        return "timeout"
+    return str(kind or status) if kind or status in ("error", "failure") else None
+
+
+def _failing(at_ms: int, fields: dict[str, Any], message: str) -> Failing | None:
+    """Failures that were parked or dropped hold up no shard: the line names no first unsettled."""
+    ours = fields.get("shardlane")
+    if isinstance(ours, dict):
+        number = ours.get("first_unsettled")
+        failures = [each for each in ours.get("failures") or () if number is not None]
+        named = next((each for each in failures if each.get("sequence_number") == number), None)
+    else:
+        found = _FAILED.search(message)
+        named = found.groupdict() if found else None
+    if named is None:
+        return None
+    return Failing(
+        sequence_number=str(named["sequence_number"]),
+        first_ms=at_ms,
+        last_ms=at_ms,
+        attempts=named.get("attempts"),
+        reason=str(named.get("reason", "")).strip(),
+    )
+
+
+def _added(before: Failing | None, now: Failing) -> Failing:
+    if before is None:
+        return now
+    known = before.attempts is not None and now.attempts is not None
+    return replace(
+        now,
+        first_ms=before.first_ms,
+        invocations=before.invocations + 1,
+        longest_gap_ms=max(before.longest_gap_ms, now.last_ms - before.last_ms),
+        attempts=(before.attempts or 0) + (now.attempts or 0) if known else None,
+    )
+
+
+def _json(text: str) -> dict[str, Any]:
+    try:
+        fields = json.loads(text) if text.lstrip().startswith("{") else None
+    except (ValueError, RecursionError):
+        return {}
+    return fields if isinstance(fields, dict) else {}

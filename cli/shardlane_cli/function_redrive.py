@@ -1,0 +1,111 @@
+"""Invokes a consumer function until it has redriven the given keys."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from botocore.exceptions import ClientError
+
+from shardlane.errors import ShardlaneError
+from shardlane.parking.redrive import redrive_event
+from shardlane.parking.stores import ParkedKey
+from shardlane_cli import compat
+from shardlane_cli.aws import Clients, FunctionFailed, code_of, invoke, redrive_report
+from shardlane_cli.lot import Lot
+from shardlane_cli.terminal import Progress, counted, wrapped
+
+MAX_STALLS = 3
+"""Consecutive invocations without progress, after which the remaining keys are reported."""
+THROTTLE_WAITS_S = (1, 2, 4, 8, 16)
+
+
+@dataclass(slots=True)
+class KeyResult:
+    key: ParkedKey
+    end: str
+    """A value of the library's ``End``, or ``due`` or ``error``."""
+    handled: int = 0
+    skipped: int = 0
+    reason: str = ""
+    at: str | None = None
+    """The sequence number of the record that failed."""
+
+
+class FunctionRedrive:
+    def __init__(self, clients: Clients, lot: Lot, function: str) -> None:
+        self._clients, self._lot, self._function = clients, lot, function
+        self._uses_old_protocol = False
+
+    def redrive(self, keys: Sequence[ParkedKey], skip_first: str) -> Iterator[KeyResult]:
+        """Yields one result per key. A function that runs out of time is invoked again."""
+        pending = {key.key_hash: KeyResult(key, "error") for key in keys}
+        head, progress = self._lot.head(keys[0]), Progress()
+        source = {"source_arn": head.source_arn} if head and head.source_arn else {}
+        stalls, handled, error = 0, 0, ""
+        while pending and stalls < MAX_STALLS:
+            report = self._request(list(pending), skip_first, source)
+            stalls, error = stalls + 1, report.get("error", "")
+            for hash_, outcome in report["keys"].items():
+                result = pending.pop(hash_)
+                result.handled += outcome["handled"]
+                result.skipped += outcome["skipped"]
+                handled += outcome["handled"]
+                skip_first = "" if outcome["skipped"] else skip_first
+                if outcome["handled"] or outcome["skipped"] or outcome["end"] != "no time":
+                    stalls = 0
+                if outcome["end"] == "no time":
+                    pending[hash_] = result  # now last, so that it cannot starve the others
+                else:
+                    result.end, result.reason, result.at = (
+                        outcome["end"],
+                        outcome["reason"],
+                        outcome["at"],
+                    )
+                    yield result
+            if error and len(keys) == 1:
+                break  # a skip may have taken effect; repeating it would delete a second record
+            if error:
+                print(wrapped(f"{self._function}: {error}"), file=sys.stderr)
+            elif pending:
+                progress.update(
+                    f"{counted(handled, 'record')} handled; invoking the function again"
+                )
+        for result in pending.values():
+            result.reason = error or "the function made no progress; increase its timeout"
+            yield result
+
+    def _request(self, hashes: list[str], skip_first: str, source: dict[str, str]) -> Any:
+        if self._uses_old_protocol:
+            return compat.redrive_record_by_record(
+                self._clients, self._lot, self._function, hashes[0], skip_first
+            )
+        skip = {"skip_first": skip_first} if skip_first else {}
+        event = redrive_event(hashes, consumer=self._lot.consumer, **source, **skip)
+        try:
+            report = redrive_report(self._invoke(event))
+        except FunctionFailed as error:
+            if not compat.needs_old_protocol(error):
+                return {"keys": {}, "error": str(error)}
+            self._uses_old_protocol = True
+            return self._request(hashes, skip_first, source)
+        if report is None or "keys" not in report:
+            raise ShardlaneError(
+                f"{self._function} did not report a redrive. Its handler must use "
+                "@processor.entrypoint or return the result of process_partial_response"
+            )
+        return report
+
+    def _invoke(self, event: dict[str, Any]) -> Any:
+        for wait_s in THROTTLE_WAITS_S:
+            try:
+                return invoke(self._clients, self._function, event["Records"])
+            except ClientError as error:
+                # Only throttling guarantees that the function did not run.
+                if code_of(error) != "TooManyRequestsException":
+                    raise
+            time.sleep(wait_s)
+        return invoke(self._clients, self._function, event["Records"])

@@ -1,0 +1,50 @@
+"""Describes record payloads for a terminal."""
+
+from __future__ import annotations
+
+import base64
+import json
+from contextlib import suppress
+
+from shardlane.aggregate import unpack
+from shardlane_cli.files import MAX_DEPTH, InputError, line_nested_too_deeply, parse_json
+from shardlane_cli.text import printable
+
+_JSON_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", type(None): "null"}
+
+
+def kind_of(data: bytes) -> str:
+    """Names the payload's format without revealing its content."""
+    inner = unpack(data)
+    if inner is not None:
+        return f"a KPL aggregate of {len(inner)} records"
+    if data.startswith(b"\x1f\x8b"):
+        return "gzip"
+    encoding = json.detect_encoding(data)
+    try:
+        text = data.decode(encoding)
+        if line_nested_too_deeply(text):
+            return f"text with brackets nested more than {MAX_DEPTH} levels deep"
+        kind = f"JSON {_JSON_TYPES.get(type(json.loads(text)), 'number')}"
+    except ValueError:
+        return _kind_of_other(data)
+    suffixes = {"utf-8": "", "utf-8-sig": " with a byte order mark"}
+    return kind + suffixes.get(encoding, f" in {encoding.upper()}")
+
+
+def _kind_of_other(data: bytes) -> str:
+    try:
+        return "text that is not JSON" if data.decode() else "empty"
+    except UnicodeDecodeError as error:
+        return f"binary (not UTF-8 at byte {error.start})"
+
+
+def payload_text(data: bytes) -> str:
+    """Returns indented JSON, escaped text, or base64 for anything that is not UTF-8."""
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return base64.b64encode(data).decode()
+    with suppress(InputError):
+        text = json.dumps(parse_json(text, "payload", allow_nan=True), indent=2, ensure_ascii=False)
+    return printable(text, multiline=True)

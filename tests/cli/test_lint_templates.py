@@ -1,0 +1,160 @@
+"""``lint`` checks every Kinesis mapping of a template, or reports that it did not."""
+
+import json
+
+import pytest
+
+from shardlane_cli.main import main
+
+SOUND = {
+    "EventSourceArn": {"Fn::GetAtt": "Stream.Arn"},
+    "StartingPosition": "TRIM_HORIZON",
+    "MaximumRetryAttempts": 3,
+    "FunctionResponseTypes": ["ReportBatchItemFailures"],
+    "DestinationConfig": {"OnFailure": {"Destination": "queue"}},
+}
+INCLUDE = {"Fn::Transform": {"Name": "AWS::Include"}}
+
+
+def resource(kind, **properties):
+    return {"Type": f"AWS::{kind}", "Properties": properties}
+
+
+def mapping(**properties):
+    return resource("Lambda::EventSourceMapping", **SOUND | properties)
+
+
+def sam(**properties):
+    event = {"Type": "Kinesis", "Properties": SOUND | properties}
+    return resource("Serverless::Function", Events={"E": event})
+
+
+@pytest.fixture
+def lint(tmp_path, capsys):
+    """Returns the exit code, the findings as ``where rule``, and standard error."""
+
+    def run(resources, *options, **sections):
+        path = tmp_path / "app.template.json"
+        resources = {"Stream": resource("Kinesis::Stream")} | resources
+        path.write_text(json.dumps({"Resources": resources, **sections}, indent=1), "utf-16")
+        status = main(["lint", str(path), "--json", *options])
+        output = capsys.readouterr()
+        findings = [f"{each['where']} {each['rule']}" for each in json.loads(output.out or "[]")]
+        return status, findings, " ".join(output.err.split())
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        {"Ref": "ClaimsKinesisStreamArn"},
+        {"Fn::ImportValue": "DynamoDBChangesStream"},
+        {"Fn::GetAtt": ["Nested", "Outputs.Arn"]},
+        {"Fn::Join": [":", ["arn:aws", "kinesis", "eu-west-1", "1", "stream/x"]]},
+        {"Fn::If": ["Legacy", "arn:aws:sqs:eu-west-1:1:q", {"Ref": "Source"}]},
+    ],
+    ids=str,
+)
+def test_a_source_that_may_be_kinesis_is_checked(source, lint):
+    resources = {
+        "Nested": resource("CloudFormation::Stack"),
+        "M": mapping(EventSourceArn=source, StartingPosition="LATEST"),
+        "F": sam(Stream=source, StartingPosition="LATEST"),
+    }
+    status, findings, notes = lint(resources)
+    assert (status, findings) == (1, ["M latest", "F.Events.E latest"])
+    assert "assumed to be Kinesis" in notes
+    assert "Nested: nested stack not opened" in notes
+
+
+def test_skipped_mappings_and_unknown_settings_are_named(lint):
+    queue = mapping(EventSourceArn="arn:aws:sqs:eu-west-1:1:q")
+    status, _, notes = lint({"Q": queue, "M": mapping(BatchSize={"Ref": "Size"})})
+    assert status == 0
+    assert "Q: skipped because its source ARN belongs to the sqs service" in notes
+    assert "M: not checked, known only at deployment: BatchSize" in notes
+
+
+@pytest.mark.parametrize("resources", [INCLUDE, {"M": mapping(**INCLUDE)}, {"F": sam(**INCLUDE)}])
+def test_settings_behind_a_macro_do_not_pass(resources, lint):
+    status, (finding,), _ = lint(resources)
+    assert (status, finding.split()[1]) == (1, "not-checked")
+
+
+@pytest.mark.parametrize(
+    ("collection", "names"),
+    [(["A", "B"], ["A", "B"]), ({"Ref": "Teams"}, ["C", "D"]), ({"Ref": "Unknown"}, ["${N}"])],
+)
+def test_loops_are_expanded(collection, names, lint):
+    loop = {"Fn::ForEach::Teams": ["N", collection, {"${N}": mapping(StartingPosition="LATEST")}]}
+    parameters = {"Teams": {"Type": "CommaDelimitedList", "Default": "C, D"}}
+    assert lint(loop, Parameters=parameters)[1] == [f"{each} latest" for each in names]
+
+
+def test_loops_have_a_limit(lint):
+    body = {"M": mapping()}
+    for name in "ABCDEF":
+        body = {f"Fn::ForEach::{name}": [name, list(range(100)), body]}
+    status, _, error = lint(body)
+    assert (status, "more than 250,000 values" in error) == (2, True)
+
+
+def test_no_value_means_absent(lint):
+    assert lint({"M": mapping(MaximumRetryAttempts={"Ref": "AWS::NoValue"})})[1] == [
+        "M endless-retries"
+    ]
+
+
+@pytest.mark.parametrize("value", [float("inf"), "Infinity", 1.5, True])
+def test_an_invalid_number_is_an_error_with_its_line(value, lint, tmp_path):
+    status, _, error = lint({"Good": mapping(BatchSize=1), "Bad": mapping(BatchSize=value)})
+    before = (tmp_path / "app.template.json").read_text("utf-16").rpartition("BatchSize")[0]
+    assert status == 2
+    assert f"app.template.json:{len(before.splitlines())}: " in error
+
+
+def test_automatic_distribution_is_found_behind_a_consumer(lint):
+    resources = {
+        "Stream": resource("Kinesis::Stream", RecordDistributionStrategy="AUTO"),
+        "C": resource("Kinesis::StreamConsumer", StreamARN={"Fn::GetAtt": ["Stream", "Arn"]}),
+        "M": mapping(),
+        "N": mapping(EventSourceArn={"Ref": "C"}),
+    }
+    assert lint(resources)[1] == ["M auto-distribution", "N auto-distribution"]
+
+
+def test_a_log_level_that_hides_metrics_is_found_behind_aliases_and_globals(lint):
+    quiet = {"LoggingConfig": {"LogFormat": "JSON", "ApplicationLogLevel": "WARN"}}
+    resources = {
+        "Function": resource("Lambda::Function", **quiet),
+        "Live": resource("Lambda::Alias", FunctionName={"Ref": "Function"}),
+        "M": mapping(FunctionName={"Ref": "Live"}),
+        "N": mapping(FunctionName={"Fn::Join": ["", [{"Ref": "Function"}, ":live"]]}),
+        "F": sam(),
+    }
+    findings = lint(resources, Globals={"Function": quiet})[1]
+    assert findings == ["M log-level", "N log-level", "F.Events.E log-level"]
+
+
+@pytest.mark.parametrize(("reason", "status"), [("Only live data matters", 0), (" ", 1), (True, 1)])
+def test_a_finding_is_acknowledged_only_with_a_reason(reason, status, lint):
+    metadata = {"Metadata": {"shardlane": {"acknowledged": {"latest": reason}}}}
+    assert lint({"M": mapping(StartingPosition="LATEST") | metadata})[:2] == (status, ["M latest"])
+
+
+def test_other_readers_count_towards_the_read_limit(lint):
+    assert lint({"M": mapping()}, "--other-readers", "4")[1] == []
+    assert lint({"M": mapping()}, "--other-readers", "5")[1] == ["M too-many-readers"]
+
+
+def test_a_cloud_assembly_is_linted_by_template(lint, tmp_path, capsys):
+    assert main(["lint", str(tmp_path)]) == 2
+    lint({"M": mapping(StartingPosition="LATEST")})
+    assert main(["lint", str(tmp_path)]) == 1
+    assert "app.template.json: M: StartingPosition is LATEST" in capsys.readouterr().out
+
+
+def test_a_misspelled_starting_position_does_not_pass(lint):
+    status, _, error = lint({"M": mapping(StartingPosition="Latest")})
+    assert (status, "got 'Latest'" in error) == (2, True)
