@@ -1,0 +1,174 @@
+"""The current command against the journals, functions, payloads and flags of earlier releases."""
+
+import hashlib
+import json
+import os
+import subprocess
+import sys
+import time
+
+import boto3
+import pytest
+from botocore.exceptions import ReadTimeoutError
+from moto.server import ThreadedMotoServer
+
+from shardlane.clock import SystemClock
+from shardlane_cli.files import InputError
+from shardlane_cli.journal import Journal
+from shardlane_cli.main import parser
+from shardlane_cli.on_failure import resend
+from tests.cli.test_on_failure import BATCH, NUMBERS, Function
+from tests.shardlane.parking.lots import ALICE, BUCKET, CONSUMER, TABLE, parked, parked_key
+from tests.support.releases import RELEASES, checkout
+
+MESSAGE_ID = "s3://failed/aws/lambda/a name with spaces"
+WRITE_JOURNAL = {
+    "1cff22f": """
+from shardlane.operations.unordered import Answer, Journal, Sent, resend
+resend(message, entries, lambda entry: Sent(Answer.HANDLED), Journal(path))
+""",
+    "1c19683": """
+from shardlane_cli.on_failure import resend
+resend(message, entries, lambda entry: "", path)
+""",
+}
+FUNCTION = f"""
+import json, sys
+from aws_lambda_powertools.utilities.batch import process_partial_response
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot
+assert not hasattr(KeyedBatchProcessor, "entrypoint")
+
+class Context:
+    def get_remaining_time_in_millis(self):
+        return 900_000
+
+def bill(record):
+    billed.append(record.json()["cents"])
+
+lot = ParkingLot(table={TABLE!r}, consumer={CONSUMER!r})
+processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot, attempts=1))
+responses, sys.stdout = sys.stdout, sys.stderr
+for line in sys.stdin:
+    billed = []
+    try:
+        response = process_partial_response(json.loads(line), bill, processor, Context())
+    except Exception as error:
+        response = dict(errorType=type(error).__name__, errorMessage=str(error))
+    print(json.dumps([response, billed]), file=responses, flush=True)
+"""
+
+
+def environment(release):
+    folders = (checkout(release) / each for each in ("layers/shardlane/python", "cli"))
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, folders))}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_records_in_an_old_journal_are_not_sent_again(release, tmp_path):
+    path = tmp_path / "journal"
+    setup = f"from pathlib import Path\nmessage, entries = {(MESSAGE_ID, BATCH[:2])!r}\n"
+    script = f"{setup}path = Path({str(path)!r}){WRITE_JOURNAL[release]}"
+    subprocess.run([sys.executable, "-c", script], env=environment(release), check=True)
+    written = path.read_text()
+    for encoding in ("utf-8", "utf-16"):
+        path.write_text(written + written[:20], encoding, newline="\r\n")  # with a torn last line
+        for expected in (NUMBERS[2:], []):
+            function = Function()
+            assert resend(MESSAGE_ID, BATCH, function, Journal(path))[0]
+            assert function.numbers == expected
+
+
+def test_an_unusable_journal_is_rejected_and_left_unchanged(tmp_path):
+    (tmp_path / "notes").write_text("\nmy notes")
+    with pytest.raises(InputError, match="notes:2: not a journal"):
+        Journal(tmp_path / "notes")
+    assert (tmp_path / "notes").read_text() == "\nmy notes"
+    with pytest.raises(InputError, match="cannot write the journal"):
+        Journal(tmp_path / "missing/journal")
+
+
+@pytest.fixture(params=RELEASES)
+def old_function(request, function):
+    """Replaces the function's code with an earlier release, which runs in its own process."""
+    variables = environment(request.param)
+    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server.start()
+    variables["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", FUNCTION], env=variables, **pipes) as process:
+
+        def handler(event, context):
+            print(json.dumps(event), file=process.stdin, flush=True)
+            response, billed = json.loads(process.stdout.readline())
+            function.billed += billed
+            return response
+
+        function.handler = handler
+        yield function
+    server.stop()
+
+
+def test_a_key_is_repaired_through_an_old_function(old_function, run, dynamodb, tmp_path):
+    old_function.deliver("alice", b"{}", b'{"cents": 2}', b"{}", b'{"cents": 4}')
+    assert "KeyError" in run("redrive", "--all", "--yes", status=1).out
+    redrive = ("redrive", "--key", "alice", "--yes")
+    with pytest.warns(DeprecationWarning, match="use --skip-first REASON"):
+        output = run(*redrive, "--skip-first", "--reason", "test data", status=1).out
+    assert "still parked, 1 record handled, 1 skipped" in output
+    (tmp_path / "fixed.json").write_text('{"cents": 3}')
+    run(*redrive, "--replace-first", "fixed.json")
+    assert (old_function.billed, dynamodb.keys(CONSUMER)) == ([2, 3, 4], [])
+
+
+def test_the_key_stays_held_while_an_old_function_may_still_be_running(function, run, dynamodb):
+    def handler(event, context):
+        if function.invocations == 1:
+            return {"errorType": "BadEvent", "errorMessage": "the redrive's marker is damaged"}
+        raise ReadTimeoutError(endpoint_url="lambda")
+
+    function.deliver("alice", b"{}")
+    function.handler = handler
+    run("redrive", "--all", "--yes", status=2)
+    assert dynamodb.key(CONSUMER, ALICE).holder
+    assert dynamodb.depth(CONSUMER, ALICE) == 1
+
+
+def test_a_sweep_deletes_only_old_unreferenced_payloads(run, dynamodb, monkeypatch):
+    s3 = boto3.client("s3")
+    orphan, used, foreign = (
+        f"shardlane/{each}" for each in ("billing/a", "billing/b", "billing2/c")
+    )
+    for name in (orphan, used, foreign):
+        s3.put_object(Bucket=BUCKET, Key=name, Body=b"large")
+    dynamodb.park_first(parked_key(), parked(1))
+    stored = {"bucket": BUCKET, "key": used, "sha256": hashlib.sha256(b"large").hexdigest()}
+    table = boto3.resource("dynamodb").Table(TABLE)
+    (item,) = (each for each in table.scan()["Items"] if each.pop("data", None))
+    table.put_item(Item=item | {"s3": stored})  # as 1cff22f wrote it
+    assert run("parked", "--sweep", "--yes").out.startswith("0 objects")
+    monkeypatch.setattr(SystemClock, "wall_ms", staticmethod(lambda: (time.time() + 9e4) * 1000))
+    assert orphan in run("parked", "--sweep", "--dry-run", "--yes").out
+    run("parked", "--sweep", status=2)
+    assert "1 object deleted" in run("parked", "--sweep", "--yes", "--bucket", BUCKET).out
+    assert [each["Key"] for each in s3.list_objects_v2(Bucket=BUCKET)["Contents"]] == [
+        used,
+        foreign,
+    ]
+    (record,) = json.loads(run("parked", "--key", "alice", "--json").out)
+    assert record["object"] == f"s3://{BUCKET}/{used}"
+    assert run("parked", "--key", "alice", "--payload").out == "large"
+
+
+@pytest.mark.parametrize(
+    ("command", "flag"),
+    [
+        ("consume", "--redrive"),
+        ("consume", "--parking-bucket"),
+        ("peek", "--shard"),
+        ("why", "--bucket"),
+    ],
+)
+def test_deprecated_flags_are_hidden(command, flag, capsys):
+    with pytest.raises(SystemExit):
+        parser(command).parse_args([command, "--help"])
+    assert flag not in capsys.readouterr().out
