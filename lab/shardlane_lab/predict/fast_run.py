@@ -35,13 +35,13 @@ SUBSCRIPTION_MS = 300_000.0
 def model_inputs(experiment: Experiment) -> tuple[ShardLoad, list[Reader]]:
     """Raises ``ExperimentError`` listing the settings that the model does not support."""
     load, config = experiment.load, experiment.mapping.over(RECOMMENDED)
-    unsupported = {
+    unsupported: dict[str, object] = {
         "more than one shard": experiment.shards > 1,
         **{name: getattr(experiment, name) for name in ("reshards", "faults", "outages")},
         "load.poison": load.poison,
         "load.hot_key_share": load.hot_key_share,
         f"load.distribution {load.distribution!r}": load.distribution != "turns",
-        **{each.kind: each.kind.startswith("shardlane-") for each in experiment.consumers},
+        **{str(each.kind): each.kind.startswith("shardlane-") for each in experiment.consumers},
     }
     if used := ", ".join(name for name, is_used in unsupported.items() if is_used):
         raise ExperimentError(f"{experiment.name}: the fast model does not support {used}")

@@ -88,7 +88,7 @@ def test_a_consumer_that_dies_ends_the_run(
     os.kill(reader, signal.SIGKILL)
     _, error = process.communicate(timeout=20)
     assert process.returncode == 2
-    assert "boto3-get-records ended while the run went on (exit status -9)" in error
+    assert "boto3-get-records exited before the run finished (exit status -9)" in error
     assert running(below) == set()
 
 

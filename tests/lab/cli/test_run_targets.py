@@ -60,9 +60,9 @@ def test_a_disk_that_fills_up_costs_the_files_and_not_the_tables(
     (tmp_path / "samples.jsonl").symlink_to("/dev/full")
     assert run("round-1", "--target", "simulated", "--seconds", "2", "--out", tmp_path) == 2
     said = capsys.readouterr()
-    assert "Arrival to receive, in ms" in said.out
+    assert "Latency from arrival" in said.out
     last = said.err.splitlines()[-1]
-    assert last == f"shardlane-lab: cannot keep the run in {tmp_path}: No space left on device"
+    assert last == f"shardlane-lab: cannot save the run to {tmp_path}: No space left on device"
 
 
 def test_a_virtual_run_that_is_stopped_keeps_what_it_has(

@@ -51,7 +51,7 @@ def test_a_run_ends_when_all_has_come_or_nothing_comes(at_s: dict[int, int], end
 def test_trouble_is_remarked_on_and_an_event_that_nobody_knows_is_an_error() -> None:
     collector = Collector("r", ["a"])
     collector.tell("not-sent", seq=3, reason="no network")
-    collector.tell("unreadable", sequence_number="1", reason="not JSON")
+    collector.tell("unreadable", label="a", sequence_number="1", reason="not JSON")
     receive(collector, 0, "a stranger")
     for said, remark in zip(("no network", "not JSON", "stranger"), collector.remarks, strict=True):
         assert said in remark

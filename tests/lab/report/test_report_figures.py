@@ -209,12 +209,9 @@ def test_looks_at_a_long_running_consumer() -> None:
 def test_the_finding_sets_the_fastest_reader_beside_the_slowest() -> None:
     samples = [*many(10, FAN_OUT, 68.3), *many(10, STANDARD, 525), *many(10, POLLER, 161)]
     assert finding([figures(run(samples, STANDARD, FAN_OUT, POLLER))]) == (
-        "Lambda on enhanced fan-out received half of the records within 68 ms and 99 % within "
-        "68 ms; a standard Lambda mapping took 0.53 s and 0.53 s."
+        "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling"
     )
-    assert finding([figures(run(many(10)))]) == (
-        "One poller received half of the records within 0.10 s and 99 % within 0.10 s."
-    )
+    assert finding([figures(run(many(10)))]) == ("Median latency: 0.10 s with 1 boto3 poller")
     assert finding([figures(run([]))]) == "No consumer received a record."
 
 
@@ -223,8 +220,7 @@ def test_whether_everything_came_once_is_said() -> None:
         delivery([figures(run(many(10)))]) == "Every consumer received every record exactly once."
     )
     assert delivery([figures(run([*many(9), sample(3, 700)]))]) == (
-        "Not every record came once; missing: 1 record (boto3-get-records); delivered again: "
-        "1 delivery (boto3-get-records)."
+        "Missing records: 1 (boto3-get-records). Duplicate deliveries: 1 (boto3-get-records)."
     )
 
 
