@@ -56,7 +56,7 @@ def _distinct_tracebacks(failures: Iterable[Failure]) -> str:
     """Return one traceback per code path, each under its record's sequence number."""
     by_frames: dict[tuple[str, ...], str] = {}
     for failure in failures:
-        if text := getattr(failure, "traceback", ""):
+        if text := failure.traceback:
             frames = tuple(line for line in text.splitlines() if line.startswith("  File "))
             by_frames.setdefault(frames, f"\nRecord {failure.record.sequence_number}:\n{text}")
     return "".join(by_frames.values())
@@ -103,7 +103,7 @@ class BatchMetrics:
         """``consumer`` is the dimension value, normally the consumer's name in the parking lot."""
         self._consumer = consumer
         self._namespace = namespace
-        self._write = write
+        self.write_line = write
         self._told_s: float | None = None
 
     def tell(self, outcome: BatchOutcome, *, wall_ms: float, now_s: float) -> None:
@@ -130,7 +130,7 @@ class BatchMetrics:
         line = embedded(
             dimensions, values, wall_ms, _UNITS, namespace=self._namespace, dimension_sets=sets
         )
-        self._write(line)
+        self.write_line(line)
 
 
 def _values(outcome: BatchOutcome, wall_ms: float) -> dict[str, float]:

@@ -40,7 +40,7 @@ def load_payload_of(record: Record) -> LoadPayload:
         raise BadRecord(f"the payload is a JSON {type(payload).__name__}, not an object")
     seq = _number(payload, "seq")
     if seq != int(seq) or seq < 0:
-        raise BadRecord("field seq is not a whole number of 0 or more")
+        raise BadRecord("field seq must be an integer of at least 0")
     handle_ms = _number(payload, "handle_ms") if "handle_ms" in payload else 0.0
     if not 0 <= handle_ms <= MOST_HANDLE_MS:
         raise BadRecord(f"field handle_ms is not between 0 and {MOST_HANDLE_MS:g}")
