@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from shardlane.consumer.channel import Channel, HeldRecord, KeyOf, Reading
+from shardlane.consumer.admission import AssignKeys
+from shardlane.consumer.channel import Channel
 from shardlane.consumer.config import Bounds
+from shardlane.consumer.progress import Delivery, ShardProgress
 
 
 def raw(number: int, key: str = "k", data: bytes = b"x", arrival_s: float = 1.0) -> dict[str, Any]:
@@ -19,8 +21,8 @@ def raw(number: int, key: str = "k", data: bytes = b"x", arrival_s: float = 1.0)
     }
 
 
-def reading(shard_id: str = "shardId-000000000000") -> Reading:
-    return Reading(stream="orders", shard_id=shard_id)
+def reading(shard_id: str = "shardId-000000000000") -> ShardProgress:
+    return ShardProgress(stream="orders", shard_id=shard_id)
 
 
 class Clock:
@@ -36,32 +38,51 @@ class Clock:
 class Timed(Channel):
     """A channel whose clock a test sets with each ``take_at``, and that resumes what is due."""
 
-    def __init__(self, key_of: KeyOf | None = None, lanes: int = 1, width: int = 1, **bounds: int):
+    def __init__(
+        self,
+        assign_keys: AssignKeys | None = None,
+        lanes: int = 1,
+        width: int = 1,
+        *,
+        filters: bool = False,
+        **bounds: int,
+    ):
         self.clock = Clock()
-        self.due: list[tuple[float, HeldRecord]] = []
-        super().__init__(Bounds(**bounds), self.clock, key_of, lanes=lanes, width=width)
+        self.due: list[tuple[float, Delivery]] = []
+        super().__init__(
+            Bounds(**bounds),
+            self.clock,
+            assign_keys,
+            lanes=lanes,
+            width=width,
+            filter_by_hash_range=filters,
+        )
 
-    def offer(self, reading: Reading, records: Sequence[Any], size_bytes: int = 0) -> None:
+    @property
+    def waiting(self) -> int:
+        return self.usage()["waiting"]
+
+    def offer(self, reading: ShardProgress, records: Sequence[Any], size_bytes: int = 0) -> None:
         super().offer(reading, records, sum(len(each["Data"]) for each in records))
 
-    def set_aside(self, delivery: HeldRecord, due_s: float = 0.0) -> None:
+    def set_aside(self, delivery: Delivery, due_s: float = 0.0) -> None:
         super().set_aside(delivery)
         self.due.append((due_s, delivery))
 
-    def take_at(self, now_s: float = 0.0) -> HeldRecord | None:
+    def take_at(self, now_s: float = 0.0) -> Delivery | None:
         self.clock.now_s = now_s
         for each in [each for each in self.due if each[0] <= now_s]:
             self.due.remove(each)
             self.resume(each[1])
         return self.take()
 
-    def started(self, now_s: float = 0.0) -> HeldRecord:
+    def started(self, now_s: float = 0.0) -> Delivery:
         """What starts now; there has to be something."""
         delivery = self.take_at(now_s)
         assert delivery is not None
         return delivery
 
-    def all_started(self, now_s: float = 0.0) -> list[HeldRecord]:
+    def all_started(self, now_s: float = 0.0) -> list[Delivery]:
         return list(self._until_none(now_s))
 
     def worked_off(self, now_s: float = 0.0) -> list[int]:
@@ -72,10 +93,10 @@ class Timed(Channel):
             self.settle(delivery)
         return seen
 
-    def _until_none(self, now_s: float) -> Iterator[HeldRecord]:
+    def _until_none(self, now_s: float) -> Iterator[Delivery]:
         while (delivery := self.take_at(now_s)) is not None:
             yield delivery
 
 
-def number(delivery: HeldRecord) -> int:
+def number(delivery: Delivery) -> int:
     return int(delivery.place[0])

@@ -14,13 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane.aggregate import MAGIC
-from shardlane.consumer.channel import Channel, HeldRecord, Reading
+from shardlane.consumer.channel import Channel
 from shardlane.consumer.config import Bounds
+from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.errors import SettingsError
 from tests.shardlane.consumer.builders import Timed, number, raw, reading
 
 
-def pages(channel: Timed, shards: list[Reading], records: int) -> None:
+def pages(channel: Timed, shards: list[ShardProgress], records: int) -> None:
     for shard in shards:
         channel.offer(shard, [raw(n, f"{shard.shard_id}/{n}") for n in range(records)])
 
@@ -53,7 +54,7 @@ def test_a_plain_loop_keeps_arrival_order() -> None:
 
 
 def test_a_pool_runs_up_to_its_width_whatever_the_key() -> None:
-    channel = Timed(lambda record: None, width=3)
+    channel = Timed(width=3)
     channel.offer(reading(), [raw(n, "same") for n in range(5)])
     assert [number(each) for each in channel.all_started()] == [0, 1, 2]
 
@@ -109,10 +110,10 @@ def test_any_history_keeps_the_order_of_each_key_and_the_mark_below_what_is_open
     """Steps drawn at random: take, settle one that runs, or fail it; at the end all is settled."""
     channel, shard = Timed(lanes=lanes, channel_records=8), reading()
     channel.offer(shard, [raw(n, key) for n, key in enumerate(keys)])
-    running: list[HeldRecord] = []
+    running: list[Delivery] = []
     handled: set[int] = set()
 
-    def settle(delivery: HeldRecord) -> None:
+    def settle(delivery: Delivery) -> None:
         handled.add(number(delivery))
         channel.settle(delivery)
         first_open = next(n for n in range(len(keys) + 1) if n not in handled)
@@ -173,7 +174,7 @@ def test_more_shards_than_places_take_turns() -> None:
     channel = Timed(width=100, channel_records=4)
     shards = [reading(f"shard-{n}") for n in range(10)]
     pages(channel, shards, 3)
-    turns = [each.reading.shard_id for each in channel.all_started()]
+    turns = [each.shard.shard_id for each in channel.all_started()]
     assert len(turns) == 30
     for length in range(1, 31):
         served = [turns[:length].count(shard.shard_id) for shard in shards]
@@ -202,7 +203,7 @@ def test_what_had_to_make_room_keeps_its_order() -> None:
     channel.offer(second, [raw(n, "b") for n in range(4)])
     seen = []
     while (delivery := channel.take_at()) is not None:
-        seen.append((delivery.reading.shard_id, number(delivery)))
+        seen.append((delivery.shard.shard_id, number(delivery)))
         channel.settle(delivery)
     assert [n for shard, n in seen if shard == "A"] == [0, 1, 2, 3, 4, 5]
     assert [n for shard, n in seen if shard == "B"] == [0, 1, 2, 3]
@@ -213,7 +214,7 @@ def test_a_shard_at_its_bound_of_unsettled_records_admits_no_more() -> None:
     channel.offer(shard, [raw(n, "stuck" if n == 0 else f"k{n}") for n in range(20)])
     channel.set_aside(channel.started(), due_s=1e9)
     assert channel.worked_off() == [1, 2, 3, 4]
-    assert channel.is_full(shard)
+    assert "unsettled_records" in channel.wait_reason(shard)
     assert not channel.has_room(shard)
     assert len(shard.backlog) == 15
     told = []
@@ -372,9 +373,12 @@ def test_inner_records_carry_their_own_key_and_place() -> None:
     channel.offer(shard, [raw(7, "outer", THREE), raw(8, "d", b"3")])
     started = channel.all_started()
     seen = started
-    assert [
-        (each.sequence_number, each.sub_sequence_number, each.partition_key) for each in seen
-    ] == [("7", 0, "a"), ("7", 1, "b"), ("7", 2, "c"), ("8", 0, "d")]
+    assert [(each.sequence_number, each.sub, each.partition_key) for each in seen] == [
+        ("7", 0, "a"),
+        ("7", 1, "b"),
+        ("7", 2, "c"),
+        ("8", 0, "d"),
+    ]
     channel.settle(*reversed(started[:2]))
     assert shard.mark == ("7", 1)
 
@@ -387,18 +391,18 @@ def test_after_a_crash_within_an_aggregate_only_its_rest_is_delivered(
     through: tuple[int, int] | None, rest: list[tuple[str, int]] | None
 ) -> None:
     channel = Timed(width=9)
-    shard = Reading(stream="orders", shard_id="shard", skip_through=through)
+    shard = ShardProgress(stream="orders", shard_id="shard", skip_through=through)
     channel.offer(shard, [raw(7, "outer", THREE), raw(8, "d", b"3")])
     places = [each.place for each in channel.all_started()]
     assert places == ([("7", 0), ("7", 1), ("7", 2), ("8", 0)] if rest is None else rest)
 
 
-def test_what_a_split_has_given_to_another_shard_is_left_out() -> None:
+def test_the_filter_leaves_out_what_a_split_has_given_to_another_shard() -> None:
     """By the MD5 of its key, as the service places a record."""
-    channel = Timed(width=9)
+    channel = Timed(width=9, filters=True)
     middle = 2**127
     keys = {int.from_bytes(hashlib.md5(key.encode()).digest()) < middle: key for key in "abcdef"}
-    shard = Reading(stream="orders", shard_id="shard", hash_range=(0, middle - 1))
+    shard = ShardProgress(stream="orders", shard_id="shard", hash_range=(0, middle - 1))
     channel.offer(shard, [raw(7, "outer", aggregate((keys[False], b"0"), (keys[True], b"1")))])
     (mine,) = channel.all_started()
     assert (mine.place, mine.partition_key) == (("7", 1), keys[True])
@@ -420,6 +424,84 @@ def test_a_plain_payload_that_starts_with_the_magic_is_one_record() -> None:
     assert only.partition_key == "outer"
 
 
+# --- budgets ------------------------------------------------------------------------------------
+
+
+@given(
+    steps=st.lists(st.tuples(st.integers(0, 19), st.integers(0, 2)), min_size=20, max_size=120),
+    lanes=st.integers(1, 3),
+    filters=st.booleans(),
+)
+def test_every_budget_returns_to_zero(steps, lanes, filters):
+    channel = Timed(lanes=lanes, filters=filters, channel_records=4, unsettled_records=9)
+    shards = [
+        ShardProgress(stream="s", shard_id=name, skip_through=(5, 1), hash_range=(0, 2**127))
+        for name in "ABC"
+    ]
+    payloads, running = [b"plain", THREE, THREE, aggregate(), MAGIC + b"damaged"], []
+    for position, (step, which) in enumerate(steps):
+        shard = shards[which]
+        if step < len(payloads):
+            channel.has_room(shard, 1_000)
+            channel.offer(shard, [raw(position, "a", payloads[step])])
+        elif step < 11:
+            running += channel.all_started(position)
+        elif step < 15 and running:
+            channel.settle(running.pop())
+        elif step < 17 and running:
+            channel.set_aside(running.pop(0), position + 5)
+        elif step == 17 and running:
+            channel.release(running.pop())
+        elif step >= 18 and which:
+            channel.has_room(shard, 1_000)
+            (channel.halt if step == 18 else channel.close)(shard)
+    channel.settle(*running)
+    channel.worked_off(1e9)
+    assert not any(channel.usage().values()), channel.usage()
+    for shard in shards:
+        assert channel.is_idle(shard)
+        if shard.halted:
+            channel.close(shard)
+        assert (shard.waiting, shard.unsettled, shard.unsettled_bytes) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("freed_by", ["handling", "closing"])
+def test_a_reader_is_woken_when_another_shard_frees_the_budget_without_reading_again(freed_by):
+    channel = Timed(channel_records=1, read_ahead_bytes=100)
+    first, second, woken = reading("A"), reading("B"), []
+    second.notify = lambda: woken.append(True)
+    channel.offer(first, [raw(n, data=b"x" * 60) for n in range(3)])
+    assert not channel.has_room(second, 50)
+    assert "120 bytes of read_ahead_bytes=100" in channel.wait_reason(second)
+    channel.worked_off() if freed_by == "handling" else channel.close(first)
+    assert woken
+    assert channel.has_room(second, 50)
+
+
+def test_channel_bytes_limits_the_queued_payload_but_always_admits_one_record():
+    channel = Timed(channel_bytes=100)
+    channel.offer(reading(), [raw(n, data=b"x" * 500) for n in range(5)])
+    assert channel.waiting == 1
+    assert channel.worked_off() == [0, 1, 2, 3, 4]
+
+
+def test_no_record_overtakes_one_that_was_released():
+    channel, shard = Timed(), reading()
+    channel.offer(shard, [raw(0), raw(1)])
+    channel.release(channel.started())
+    assert channel.take_at() is None
+    assert shard.lost
+
+
+def test_records_that_are_parked_together_have_no_gap():
+    """The second half of a split batch is neither waiting nor part of the caller's half."""
+    channel = Timed(width=4)
+    channel.offer(reading(), [raw(n) for n in range(6)])
+    batch = channel.all_started()
+    assert [number(each) for each in channel.behind(batch[0], batch[:2], 50)] == [1]
+    assert [number(each) for each in channel.behind(batch[0], batch, 50)] == [1, 2, 3, 4, 5]
+
+
 # --- threads ------------------------------------------------------------------------------------
 
 
@@ -427,8 +509,7 @@ def test_a_plain_payload_that_starts_with_the_magic_is_one_record() -> None:
 def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
     lanes: int, width: int
 ) -> None:
-    """They go on in their lanes without the lock, while records are taken back from the lanes, set
-    aside, and asked about."""
+    """Records are displaced from the lanes and set aside while the workers run."""
     channel = Channel(Bounds(channel_records=16), time.monotonic, lanes=lanes, width=width)
     shards = [reading(str(number)) for number in range(3)]
     seen: dict[tuple[str, str | None], list[int]] = defaultdict(list)
@@ -445,7 +526,7 @@ def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
                 channel.set_aside(record)
                 channel.resume(record)
             else:
-                seen[record.shard_id, record.partition_key].append(place)
+                seen[record.shard.shard_id, record.partition_key].append(place)
                 done = record
 
     was_s = sys.getswitchinterval()
@@ -470,4 +551,5 @@ def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
     assert width > 1 or all(numbers == sorted(numbers) for numbers in seen.values())
     assert sorted(n for numbers in seen.values() for n in numbers) == list(range(6_000))
     assert channel.handled == 6_000
-    assert (channel.waiting, [each.waiting for each in shards]) == (0, [0, 0, 0])
+    assert not any(channel.usage().values())
+    assert [each.waiting for each in shards] == [0, 0, 0]

@@ -117,10 +117,10 @@ def test_a_line_goes_to_stdout_by_default(capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.parametrize(("stream", "application"), [("", "a"), ("s", ""), ("s", "ä")])
 def test_a_dimension_that_cloudwatch_would_drop_is_refused(stream: str, application: str) -> None:
-    with pytest.raises(SettingsError, match="allowed is ASCII text"):
+    with pytest.raises(SettingsError, match="must be non-empty ASCII text"):
         EmbeddedMetricStats(stream, application)
 
 
 def test_an_interval_that_makes_no_sense() -> None:
-    with pytest.raises(SettingsError, match="report_s=0: allowed is more than 0 seconds"):
+    with pytest.raises(SettingsError, match="report_s must be a number greater than 0, got 0"):
         Tuning(report_s=0)

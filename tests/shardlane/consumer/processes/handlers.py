@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from shardlane import Record
-from shardlane.consumer import failures
+from shardlane.consumer import redrive
 
-failures.REDRIVE_S = 1.0  # tests/shardlane/consumer/sim has the minute, in virtual time
+redrive.INTERVAL_S = 1.0  # tests/shardlane/consumer/sim has the minute, in virtual time
 
 _FILE = os.environ.get("HANDLED_FILE", os.devnull)
 _FIXED = Path(os.environ.get("FIXED_FILE", os.devnull))

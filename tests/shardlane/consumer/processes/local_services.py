@@ -117,10 +117,13 @@ class LocalServices:
 
 
 @contextmanager
-def local_services(faults: Path | None = None, *, tables: bool = True) -> Iterator[LocalServices]:
+def local_services(
+    faults: Path | None = None, *, tables: bool = True, settings: Path | None = None
+) -> Iterator[LocalServices]:
     """``faults``: of the local Kinesis. Without ``tables`` there is no DynamoDB."""
     with ExitStack() as closing:
         given = [] if faults is None else ["--faults", str(faults)]
+        given += [] if settings is None else ["--settings", str(settings)]
         kinesis = closing.enter_context(
             _process("shardlane_lab.cli.main", "kinesis", "--port", "0", *given)
         )

@@ -17,8 +17,10 @@ from shardlane.consumer import (
 from shardlane.consumer import (
     shard_consumer,
 )
-from shardlane.consumer.channel import Channel, HeldRecord, Reading, ServiceRecord
+from shardlane.consumer.admission import Admission
+from shardlane.consumer.channel import Channel
 from shardlane.consumer.failures import Failures
+from shardlane.consumer.lanes import Lanes
 from shardlane.consumer.leases import (
     Checkpoint,
     Done,
@@ -29,7 +31,9 @@ from shardlane.consumer.leases import (
 )
 from shardlane.consumer.leases import coordinator as observer
 from shardlane.consumer.leases import memory as lease
+from shardlane.consumer.parked_keys import ParkedKeyCache
 from shardlane.consumer.polling import Pace
+from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 from shardlane.consumer.reader import StartingPosition
 from shardlane.consumer.shard_sync import ShardSync
 from shardlane.errors import StoreUnavailable
@@ -45,15 +49,24 @@ Bug = Callable[[pytest.MonkeyPatch], None]
 def latest_settled_instead_of_the_prefix(patch: pytest.MonkeyPatch) -> None:
     """A checkpoint is the highest settled record, whatever is open below it."""
 
-    settle = Channel._settle
+    settle = ShardProgress.settle
 
-    def jump(self: Channel, delivery: HeldRecord) -> None:
+    def jump(self: ShardProgress, delivery: Delivery) -> None:
         settle(self, delivery)
-        reading = delivery.reading
-        if reading.mark is None or _order(delivery.place) > _order(reading.mark):
-            reading.mark = delivery.place
+        if self.mark is None or _order(delivery.place) > _order(self.mark):
+            self._mark_number, self._mark_sub = delivery.place
 
-    patch.setattr(Channel, "_settle", jump)
+    patch.setattr(ShardProgress, "settle", jump)
+
+
+def envelopes_are_not_refunded(patch: pytest.MonkeyPatch) -> None:
+    """The bytes that an aggregate adds to its user records stay in the read-ahead budget."""
+
+    def expand(self: Admission, shard: ShardProgress, first: ServiceRecord) -> None:
+        shard.backlog.popleft()
+        shard.backlog.extendleft(reversed(self.deaggregator.deliveries(shard, first)))
+
+    patch.setattr(Admission, "_expand", expand)
 
 
 def _order(place: tuple[str, int]) -> tuple[int, int]:
@@ -80,8 +93,10 @@ def a_full_channel_drops(patch: pytest.MonkeyPatch) -> None:
     """What does not fit is logged and forgotten."""
     offer = Channel.offer
 
-    def lossy(self: Channel, reading: Reading, records: list[ServiceRecord], size: int) -> None:
-        if self.waiting < self._bounds.channel_records:
+    def lossy(
+        self: Channel, reading: ShardProgress, records: list[ServiceRecord], size: int
+    ) -> None:
+        if self.usage()["waiting"] < self._admission.bounds.channel_records:
             offer(self, reading, records, size)
 
     patch.setattr(Channel, "offer", lossy)
@@ -95,19 +110,12 @@ def no_deadline(patch: pytest.MonkeyPatch) -> None:
 def retries_do_not_hold_their_key(patch: pytest.MonkeyPatch) -> None:
     """A failed record goes to the end of its lane."""
 
-    def set_aside(self: Channel, delivery: HeldRecord) -> None:
-        if delivery.reading.halted:
-            self.release(delivery)
-            return
-        with self._lock:
-            delivery.state = "waiting"
-            self._leave_lane(delivery)
-            delivery.lane.queue.append(delivery)
-            delivery.reading.waiting += 1
-            self.waiting += 1
-            self._wake()
+    def set_aside(self: Lanes, delivery: Delivery) -> None:
+        delivery.state = "waiting"
+        self.finish(delivery)
+        self.add(delivery.shard, [delivery], delivery.size_bytes)
 
-    patch.setattr(Channel, "set_aside", set_aside)
+    patch.setattr(Lanes, "set_aside", set_aside)
 
 
 def an_expired_iterator_reopens_at_latest(patch: pytest.MonkeyPatch) -> None:
@@ -159,7 +167,7 @@ def checkpoints_forget_the_place_in_an_aggregate(patch: pytest.MonkeyPatch) -> N
 
     new_reading = shard_consumer.ShardConsumer._new_reading
 
-    def skipping(self: Any) -> Reading:
+    def skipping(self: Any) -> ShardProgress:
         reading = new_reading(self)
         if reading.skip_through is not None:
             reading.skip_through = (reading.skip_through[0], 1_000)
@@ -194,16 +202,16 @@ def reads_without_a_pace(patch: pytest.MonkeyPatch) -> None:
 
 def no_bound_on_the_unsettled(patch: pytest.MonkeyPatch) -> None:
     """A key that is stuck lets its shard fill the memory."""
-    fill = Channel._fill
+    fill = Admission.fill
 
     def unbounded(self: Any) -> Any:
-        bounds, self._bounds = self._bounds, replace(self._bounds, unsettled_records=10**6)
+        bounds, self.bounds = self.bounds, replace(self.bounds, unsettled_records=10**6)
         try:
             return fill(self)
         finally:
-            self._bounds = bounds
+            self.bounds = bounds
 
-    patch.setattr(Channel, "_fill", unbounded)
+    patch.setattr(Admission, "fill", unbounded)
 
 
 def checkpoints_at_every_move(patch: pytest.MonkeyPatch) -> None:
@@ -236,7 +244,8 @@ def parked_keys_are_not_read_at_a_take(patch: pytest.MonkeyPatch) -> None:
 
     async def forgetful(self: Failures) -> None:
         await learn(self)
-        self.parked_keys.clear()
+        if self._parking is not None:
+            self._parking.client.keys.replace((), truncated=False)
 
     patch.setattr(Failures, "learn", forgetful)
 
@@ -245,9 +254,11 @@ def an_unknown_parking_did_not_happen(patch: pytest.MonkeyPatch) -> None:
     """Without an answer the record is taken for parked and its key for free."""
     finish = Settlement.finish
 
-    def forgetful(self: Settlement, record: Record, error: Exception, attempts: int) -> Verdict:
+    def forgetful(
+        self: Settlement, record: Record, error: Exception, attempts: int, **named: Any
+    ) -> Verdict:
         try:
-            return finish(self, record, error, attempts)
+            return finish(self, record, error, attempts, **named)
         except LostOwnership:
             raise
         except StoreUnavailable:
@@ -259,11 +270,12 @@ def an_unknown_parking_did_not_happen(patch: pytest.MonkeyPatch) -> None:
 
 def a_parked_key_goes_on(patch: pytest.MonkeyPatch) -> None:
     """The next record of a key that was just parked is handled."""
-    patch.setattr(Failures, "is_parked", lambda self, delivery: False)
+    patch.setattr(ParkedKeyCache, "status", lambda self, key: False)
 
 
 BUGS: tuple[Bug, ...] = (
     latest_settled_instead_of_the_prefix,
+    envelopes_are_not_refunded,
     children_at_latest,
     checkpoints_without_fencing,
     a_full_channel_drops,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from random import Random
 
 from shardlane import Backoff, Drop, FailurePolicy, Record
-from shardlane.consumer import failures as _failures
+from shardlane.consumer import redrive as _redrive
 from shardlane.consumer.channel import HeldRecord
 from shardlane.consumer.config import Bounds, Environment, Tuning
 from shardlane.consumer.errors import ConsumerError
@@ -31,7 +31,7 @@ from tests.shardlane.consumer.sim.ledger import Ledger
 from tests.shardlane.consumer.sim.network import Link, Sky
 from tests.shardlane.consumer.sim.seeded_loop import MACHINE, SeededLoop
 
-_failures._HOLD_MS = 20_000.0  # of virtual time, which a crashed machine's keys have to wait
+_redrive.HOLD_S = 40.0  # of virtual time, which a crashed machine's keys have to wait
 STREAM = "orders"
 CONSUMER = "app"
 
@@ -92,6 +92,7 @@ class SimulatedMachine:
         self.crashed: list[asyncio.Task[RunResult | None]] = []
         self.endings: list[RunResult] = []
         self._frozen = ""
+        self._channels = {}
 
     @property
     def is_running(self) -> bool:
@@ -214,6 +215,7 @@ class SimulatedMachine:
             self._services.ledger.fail(f"{self.name} died: {error!r}")
             return None
         self.endings.append(ending)
+        self._check_empty(subscription)
         return ending
 
     def _plan(self) -> WorkerPlan:
@@ -254,9 +256,37 @@ class SimulatedMachine:
             raise Drop("not wanted")
         self._services.ledger.settled(self.name, number)
 
+    def _check_budgets(self, subscription: Subscription) -> None:
+        """Each counter equals what it counts."""
+        run = subscription._run
+        self._channels[subscription] = run.channel
+        shards = [each.reading for each in run._coordinator.shards.values()]
+        queued, usage = run.channel.upcoming(), run.channel.usage()
+        expected = {
+            "backlog_bytes": sum(_size(each) for shard in shards for each in shard.backlog),
+            "waiting": len(queued),
+            "waiting_bytes": sum(map(_size, queued)),
+        }
+        if usage | expected != usage:
+            self._services.ledger.fail(f"{self.name} counts {usage} but holds {expected}")
+        for shard in shards:
+            actual = sum(map(_size, shard.arrived)), sum(each.shard is shard for each in queued)
+            if (shard.unsettled_bytes, shard.waiting) != actual:
+                self._services.ledger.fail(f"{self.name} miscounts {shard.shard_id}")
+
+    def _check_empty(self, subscription: Subscription) -> None:
+        """After a stop, nothing is counted except the handlers that the stop interrupted."""
+        if subscription in self._channels:
+            usage = self._channels[subscription].usage()
+            if usage["keys_aside"] <= usage["running"]:
+                del usage["keys_aside"], usage["running"]
+            if any(usage.values()):
+                self._services.ledger.fail(f"{self.name} has stopped but counts {usage}")
+
     def _check_memory(self) -> None:
         assert self._subscription is not None
         stats = self._subscription.stats()
+        self._check_budgets(self._subscription)
         self._services.ledger.held(
             self.name,
             depth=stats.channel_depth,
@@ -264,6 +294,10 @@ class SimulatedMachine:
             unsettled=max((shard.unsettled for shard in stats.shards), default=0),
             most=self._setting.unsettled_records,
         )
+
+
+def _size(record) -> int:
+    return len(getattr(record, "raw", record)["Data"])
 
 
 def _mend(links: Sequence[Link]) -> None:

@@ -171,6 +171,7 @@ class Stage:
         bounds: Bounds | None = None,
         port: Any = None,
         report_to: StatsSink | None = None,
+        **settings: Any,
     ) -> Subscription:
         """Starts one that notes what it sees, and then calls ``handler``."""
         name = next(self._names)
@@ -183,6 +184,7 @@ class Stage:
             kinesis=port if port is not None else self.port,
             report_to=report_to,
             tuning=_tuning(name, timings, bounds),
+            **settings,
         )
 
         async def handle(record: Record) -> None:
@@ -194,7 +196,12 @@ class Stage:
         return subscription
 
     def start_batches(
-        self, handler: BatchHandler, *, on_failure: OnFailure | None = None, size: int = 100
+        self,
+        handler: BatchHandler,
+        *,
+        on_failure: OnFailure | None = None,
+        size: int = 100,
+        **settings: Any,
     ) -> Subscription:
         """Starts one that calls ``handler`` with batches, and notes nothing."""
         subscription = Subscription(
@@ -204,6 +211,7 @@ class Stage:
             on_failure=on_failure,
             kinesis=self.port,
             tuning=_tuning(next(self._names), None, None),
+            **settings,
         )
         run = subscription.run_batches(handler, size=size)
         self._runs.append((subscription, asyncio.create_task(run)))

@@ -9,11 +9,16 @@ from typing import Any
 
 import pytest
 
-from shardlane.consumer import by_key, worker_pools, workers
-from shardlane.consumer.channel import Channel, HeldRecord
+from shardlane.consumer import HeldRecord, by_key, worker_pools, workers
+from shardlane.consumer.admission import Admission
+from shardlane.consumer.channel import Channel
+from shardlane.consumer.deaggregation import Deaggregator
 from shardlane.consumer.failures import Failures
+from shardlane.consumer.lanes import Lanes
 from shardlane.consumer.leases import HORIZON
 from shardlane.consumer.polling import PollingReader
+from shardlane.consumer.prefetch import PrefetchBudget
+from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.shard_consumer import ShardConsumer
 from shardlane.policy import FailurePolicy
 from shardlane.record import Record
@@ -27,21 +32,21 @@ STEPS: tuple[tuple[Any, str], ...] = (
     (PollingReader, "_take"),
     (ShardConsumer, "offer"),
     (Channel, "offer"),
-    (Channel, "_fill"),
-    (Channel, "_admit"),
-    (Channel, "_apart"),
-    (HeldRecord, "__init__"),
-    (Channel, "_list"),
+    (Admission, "fill"),
+    (Admission, "_admit"),
+    (Admission, "_expand"),
+    (Deaggregator, "deliveries"),
+    (Delivery, "__init__"),
+    (Lanes, "add"),
+    (PrefetchBudget, "refund"),
     (Channel, "take"),
-    (Channel, "_next_in_lane"),
-    (Channel, "_catch_up"),
-    (Channel, "_next"),
-    (worker_pools, "failure"),
+    (Lanes, "start_next"),
+    (HeldRecord, "__init__"),
+    (worker_pools, "attempt_async"),
     (Failures, "finish"),
     (Channel, "set_aside"),
-    (Channel, "_settle"),
-    (Channel, "_advance"),
-    (Channel, "_tell"),
+    (ShardProgress, "settle"),
+    (ShardProgress, "wake"),
     (Channel, "moved_past"),
     (ShardConsumer, "_renewal"),
     (ShardConsumer, "_write"),

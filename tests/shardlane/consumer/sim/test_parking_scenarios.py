@@ -143,10 +143,10 @@ async def test_a_batch_of_a_quarantined_key_is_parked_together(stage: Stage) -> 
 class Choosy(Transactions):
     """Has no bucket for what is large."""
 
-    def fitted(self, record: Parked) -> Parked:
-        if record.data == b"large":
+    def park_behind(self, consumer, hash_, records, owner=None):
+        if any(each.data == b"large" for each in records):
             raise ParkingError("the parking table refuses it")
-        return super().fitted(record)
+        return super().park_behind(consumer, hash_, records, owner)
 
 
 async def test_a_record_that_the_lot_refuses_holds_up_only_what_follows_of_its_key(
@@ -267,7 +267,7 @@ async def test_a_redrive_may_be_asked_for_and_a_stop_waits_for_its_record(stage:
 
 
 async def test_an_outage_is_not_poison_and_passes(stage: Stage) -> None:
-    """Thirty keys of thirty fail: five may be poison, the others wait until it is over."""
+    """Thirty keys of thirty fail: a few may be poison, the others wait until it is over."""
     broken = True
 
     async def fail_while_broken(record: Record) -> None:
@@ -280,7 +280,7 @@ async def test_an_outage_is_not_poison_and_passes(stage: Stage) -> None:
         stage.put(f"{number}", f"key-{number % 30}")
     await asyncio.sleep(90)
     quarantined = {key.key for key in store.keys("app")}
-    assert len(quarantined) == 5
+    assert len(quarantined) == 4  # The initial credit, and more after 10, 30 and 70 s.
     broken = False
     stage.seen.clear()
     await asyncio.sleep(20)
@@ -296,7 +296,7 @@ async def test_a_full_lot_holds_up_the_next_key(stage: Stage) -> None:
         await asyncio.sleep(2)
     assert len(store.keys("app")) == 2
     (held,) = running.stats().held
-    assert held.reason == "many keys fail, so it stays: RuntimeError: boom"
+    assert held.reason == "Not parked: max_parked_keys=2 is reached. RuntimeError: boom"
 
 
 async def test_keys_that_others_have_lifted_do_not_fill_the_lot(stage: Stage) -> None:
@@ -347,9 +347,9 @@ class Faulty(MemoryParkingStore):
         self.error: ParkingError = StoreUnavailable("throttled")
         self.parkings: list[First] = []
 
-    def keys(self, consumer: str) -> list[ParkedKey]:
+    def keys(self, consumer: str, *page) -> list[ParkedKey]:
         self._check()
-        return super().keys(consumer)
+        return super().keys(consumer, *page)
 
     def park_first(self, key: ParkedKey, record: Parked, owner: OwnerCheck | None = None) -> First:
         self._check()
@@ -401,7 +401,7 @@ async def test_what_a_lot_refuses_for_good_holds_up_its_key(stage: Stage) -> Non
     await asyncio.sleep(1)
     store.down, store.error = True, ParkingError("no such bucket")
     stage.put("poison", "alice")
-    await asyncio.sleep(5)
+    await asyncio.sleep(2)
     (held,) = running.stats().held
     assert held.reason == "cannot be parked (no such bucket): RuntimeError: boom"
     store.down = False

@@ -425,12 +425,12 @@ def test_a_batch_that_makes_no_sense(size: int, wait_ms: float) -> None:
     async def handle(records: Sequence[Record]) -> None:
         """Never called."""
 
-    with pytest.raises(SettingsError, match="allowed"):
+    with pytest.raises(SettingsError, match="must be"):
         asyncio.run(Subscription("s").run_batches(handle, size=size, wait_ms=wait_ms))
 
 
 def test_stats_and_seek_need_a_run() -> None:
-    with pytest.raises(ConsumerError, match="does not run"):
+    with pytest.raises(ConsumerError, match="requires a running"):
         Subscription("s").stats()
     with pytest.raises(ConsumerError, match="call run first"):
         asyncio.run(Subscription("s").seek(Position.horizon()))
@@ -442,7 +442,7 @@ def test_one_run_at_a_time() -> None:
         await asyncio.sleep(1)
         await subscription.run(lambda record: None)
 
-    with pytest.raises(ConsumerError, match="runs already"):
+    with pytest.raises(ConsumerError, match="already running"):
         play(scene)
 
 
@@ -529,9 +529,9 @@ async def test_a_second_run_is_refused(stage: Stage) -> None:
 
     subscription = stage.start()
     await asyncio.sleep(1)
-    with pytest.raises(ConsumerError, match="runs already"):
+    with pytest.raises(ConsumerError, match="already running"):
         await subscription.run(other)
-    with pytest.raises(ConsumerError, match="runs already"):
+    with pytest.raises(ConsumerError, match="already running"):
         await subscription.run_batches(other)
 
 

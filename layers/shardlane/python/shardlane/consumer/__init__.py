@@ -1,21 +1,24 @@
 """The long-running consumer: shared throughput or enhanced fan-out, workers by key, leases.
 
-The public names are those in ``__all__``; what is not listed may change.
+The public names are those in ``__all__``; other names may change.
 """
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from shardlane.consumer.config import Bounds, Tuning
 from shardlane.consumer.errors import ConsumerError
+from shardlane.consumer.held_record import HeldRecord
 from shardlane.consumer.kinesis import Boto3Kinesis
 from shardlane.consumer.leases import LeaseTimings, MemoryLeaseStore
 from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
+from shardlane.consumer.plan import by_key, workers
 from shardlane.consumer.position import Position
 from shardlane.consumer.producer import Acknowledged, Outgoing, Producer, Report, Unsent
 from shardlane.consumer.source import Source
-from shardlane.consumer.stats import EmbeddedMetricStats, RunResult, Stats, StatsSink
+from shardlane.consumer.stats import EmbeddedMetricStats, RunResult, Stats, StatsInMemory, StatsSink
 from shardlane.consumer.subscription import Subscription
-from shardlane.consumer.worker_pools import by_key, workers
 
 __all__ = [
     "Acknowledged",
@@ -24,6 +27,7 @@ __all__ = [
     "ConsumerError",
     "DynamoDBLeaseStore",
     "EmbeddedMetricStats",
+    "HeldRecord",
     "LeaseTimings",
     "MemoryLeaseStore",
     "Outgoing",
@@ -33,6 +37,7 @@ __all__ = [
     "RunResult",
     "Source",
     "Stats",
+    "StatsInMemory",
     "StatsSink",
     "Subscription",
     "Tuning",
@@ -40,3 +45,12 @@ __all__ = [
     "by_key",
     "workers",
 ]
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name):
+        if name not in ("Ending", "Terms"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from shardlane.consumer.compat import resolve
+
+        return resolve(name)

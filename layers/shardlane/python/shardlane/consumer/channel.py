@@ -1,794 +1,303 @@
-"""Records between the readers and the workers of a process, and the watermark of each shard.
+"""The synchronized hand-over point between the readers and the workers of a process.
 
-A reader offers what it has read. A worker takes what may start next, and says what became of it:
-settled, to be started again later, or not ours any more. A record is registered, in the order of
-its shard, before anything else happens to it, and the mark passes it only once it is settled: an
-exception anywhere on the way can end a process, but never lose a record.
+A record takes this path, and every step runs under the channel's one lock:
+
+1. ``has_room``: the ``PrefetchBudget`` lets a reader fetch more records.
+2. ``offer``: the record joins its shard's backlog. ``Admission`` deaggregates it, registers it with
+   the ``ShardProgress`` and queues it in one of the ``Lanes``.
+3. ``take``: a worker starts it.
+4. ``settle``, or the worker's next ``take``: it was handled, dropped or parked. After a failure,
+   ``set_aside`` and ``resume`` return it to step 3 instead.
+5. ``moved_past``: the lease writer reads the watermark and stores it as the checkpoint.
 """
 
 from __future__ import annotations
 
 import threading
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
-from hashlib import md5
-from math import inf
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from itertools import islice
 from time import sleep
-from typing import Any, Literal, final
-from zlib import crc32
 
-from shardlane import aggregate
-from shardlane.aggregate import MAGIC
+from shardlane.consumer.admission import Admission, AssignKeys
 from shardlane.consumer.config import Bounds
-from shardlane.record import Record
+from shardlane.consumer.deaggregation import Deaggregator
+from shardlane.consumer.held_record import HeldRecord
+from shardlane.consumer.lanes import Lanes
+from shardlane.consumer.prefetch import PrefetchBudget
+from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 
-ServiceRecord = Mapping[str, Any]
-"""One of ``Records`` as Kinesis returns it, its arrival in epoch seconds."""
-KeyOf = Callable[[Record], str | None]
-"""What keeps its order; None for a record that keeps none."""
-
-
-@final
-class HeldRecord(Record):
-    """A record of a shard that this process holds, on its way through the channel.
-
-    A handler may ask it for ``fence`` and ``lease_lost``; the slots here are the channel's own. It
-    is not frozen, for that would cost a tenth of the worker's time: what a handler changes is
-    undone before the next attempt.
-    """
-
-    __slots__ = ("failures", "key", "lane", "parked", "raw", "reading", "size_bytes", "state")
-    __setattr__ = object.__setattr__  # type: ignore[assignment]
-    __delattr__ = object.__delattr__  # type: ignore[assignment]
-    # What is read again is another one.
-    __eq__ = object.__eq__
-    __hash__ = object.__hash__
-    _event = value = None
-    source_arn = ""
-
-    lane: Lane
-    state: Literal["read", "waiting", "running", "backing off", "settled", "abandoned"]
-    """``abandoned``: it will not be settled here, and holds the mark for ever."""
-
-    def __init__(self, reading: Reading, raw: ServiceRecord, sub: int = 0) -> None:
-        self.reading = reading
-        self.stream, self.shard_id = reading.stream, reading.shard_id
-        self.raw = raw
-        self.sequence_number = raw["SequenceNumber"]
-        self.sub_sequence_number = sub
-        self.partition_key = self.key = raw.get("PartitionKey")
-        """Records of one key run in order and one at a time; None has no order."""
-        self.data = data = raw["Data"]
-        self.size_bytes = len(data)
-        self.state = "read"
-        self.failures = 0
-        self.parked = False
-        """In the lot already, with an earlier one of its key: settled once its turn comes."""
-
-    def undo_changes(self) -> None:
-        """For the next attempt, or the parking lot."""
-        raw = self.raw
-        self.sequence_number, self.data = raw["SequenceNumber"], raw["Data"]
-        self.partition_key = raw.get("PartitionKey")
-
-    @property
-    def arrival_ms(self) -> int:  # type: ignore[override]
-        return round(float(self.raw["ApproximateArrivalTimestamp"]) * 1000)
-
-    @property
-    def fence(self) -> int:
-        """A number that is larger for every later owner of this shard.
-
-        Write it with what the handler writes, and refuse a smaller one: that keeps out a handler
-        that outlives its lease.
-        """
-        return self.reading.fence
-
-    @property
-    def lease_lost(self) -> bool:
-        """Whether another instance may by now handle this record too: a long plain handler asks
-        before it does what cannot be repeated. (An async one is cancelled.)"""
-        return self.reading.lost
-
-    @property
-    def place(self) -> tuple[str, int]:
-        return self.sequence_number, self.sub_sequence_number
-
-
-@dataclass(eq=False, slots=True, kw_only=True)
-class Reading:
-    """A shard from one start of its reader to the end of it: as long as its lease is held, or from
-    one seek to the next. Only the channel changes it."""
-
-    stream: str
-    shard_id: str
-    fence: int = 0
-    skip_through: tuple[int, int] | None = None
-    """(sequence number, sub): what a reader that started *at* a checkpoint reads again."""
-    hash_range: tuple[int, int] | None = None
-    """What of an aggregate lies outside of it was written for another shard, before a split, and is
-    written there once more."""
-    deadline_s: float = inf
-    """From here on (monotonic) no handler starts: the lease may be another's."""
-    notify: Callable[[], None] = lambda: None
-    """Called when whoever waits should look again."""
-
-    arrived: deque[HeldRecord] = field(default_factory=deque)
-    """All that has entered the channel and that the mark has not passed, in stream order."""
-    backlog: deque[ServiceRecord | HeldRecord] = field(default_factory=deque)
-    """Read, and not in the channel yet. A ``HeldRecord`` is made when it enters: many of them at
-    once would keep the garbage collector busy."""
-    taken_back: int = 0
-    """Of the backlog: had entered, and had to make room."""
-    mark: tuple[str, int] | None = None
-    """The watermark: everything up to and with this place is settled."""
-    waiting: int = 0
-    """Of it in the channel, not started."""
-    unsettled_bytes: int = 0
-    """Of what the mark has not passed."""
-    expected_bytes: int = 0
-    """What the read under way may bring."""
-    closed: bool = False
-    """Nothing of it starts, and what still runs moves no mark: the lease was lost or given up, or
-    the subscription was moved to another position."""
-    lost: bool = False
-    """Closed because the lease is another's, or may be."""
-    halted: bool = False
-    """Nothing more is read: only what has to be finished still starts."""
-    ended: bool = False
-    """The shard has no more records than what was offered."""
-    watched: bool = False
-    """Somebody waits until the mark moves, or nothing of it runs any more."""
-
-    @property
-    def unsettled(self) -> int:
-        """Records that have entered the channel and that the mark has not passed."""
-        return len(self.arrived)
-
-    @property
-    def oldest(self) -> HeldRecord | None:
-        """The first record that is not settled."""
-        return next(iter(self.arrived), None)
-
-    @property
-    def running(self) -> int:
-        return sum(each.state == "running" for each in list(self.arrived))
-
-
-@dataclass(eq=False, slots=True)
-class Lane:
-    """Records that run one after the other; or up to ``width`` at once, in a pool without order."""
-
-    queue: deque[HeldRecord] = field(default_factory=deque)
-    returning: deque[HeldRecord] = field(default_factory=deque)
-    """Were set aside with their key, and may start now."""
-    running: int = 0
-    listed: bool = False
-    """Whether it stands among the lanes that have something to start."""
+__all__ = ["Channel", "HeldRecord"]  # Handlers import HeldRecord from here for annotations.
 
 
 class Channel:
-    """Every method may be called from every thread."""
+    """Schedules records in ``lanes`` lanes that each run ``width`` at a time. Thread-safe."""
 
     def __init__(
         self,
         bounds: Bounds,
         clock_s: Callable[[], float],
-        key_of: KeyOf | None = None,
+        assign_keys: AssignKeys | None = None,
         *,
         lanes: int = 1,
         width: int = 1,
+        filter_by_hash_range: bool = False,
     ) -> None:
-        """``key_of``: default the partition key. ``lanes`` of ``width`` records at once: one of
-        width 1 is the plain loop, n of width 1 keep the order of keys, one of width n is a pool."""
         self.handled = 0
-        """Records whose handler returned."""
-        self.outside_range = 0
-        """Records of aggregates that were left out, see ``Reading.hash_range``."""
-        self.waiting = 0
-        """Records in the channel, not started; without those whose key is set aside."""
-        self._lock = threading.Lock()
-        self._went_on: deque[tuple[HeldRecord, HeldRecord]] = deque()
-        """What workers did without the lock: handled the one, started the other."""
-        self._bounds = bounds
-        self._clock_s = clock_s
-        self._key_of = key_of
-        self._lanes = tuple(Lane() for _ in range(lanes))
-        self._width = width
-        self._ready: deque[Lane] = deque()
-        """Lanes with something to start, in the order of their turns."""
-        self._idle: deque[Callable[[], None]] = deque()
-        """Wakes a worker each."""
+        """The number of records whose handler returned."""
         self.stopped = False
-        """Whether nothing starts any more."""
-        self._turns: deque[Reading] = deque()
-        """Shards with a backlog, in the order of their turns."""
-        self._asking: dict[Reading, int] = {}
-        """Whose readers wait until they may ask for more, and how many bytes that may bring."""
-        self._ahead_bytes = 0
-        """What ``read_ahead_bytes`` bounds."""
-        self._short_of_bytes = False
-        """A reader waits because of that bound."""
-        self._aside: dict[str | HeldRecord, deque[HeldRecord]] = {}
-        """Keys that failed: first the record that did, then what came up behind it, perhaps of
-        other shards."""
-        self._refill_at = bounds.channel_records // 2
-
-    # --- for readers ------------------------------------------------------------------------
-
-    def has_room(self, reading: Reading, expected_bytes: int = 0) -> bool:
-        """Reserves room for what the reader's next read may bring: ``offer`` has to follow, also if
-        nothing came. Without room the reading is notified once there may be some."""
-        with self._lock:
-            self._catch_up()
-            self._expect(reading, 0)
-            self._asking[reading] = expected_bytes
-            if not self._wants_more(reading):
-                # As long as there is a backlog, ``_fill`` tells.
-                reading.watched = reading.watched or not reading.backlog
-                return False
-            del self._asking[reading]
-            self._expect(reading, expected_bytes)
-            return True
-
-    def is_full(self, reading: Reading) -> bool:
-        """Whether the shard has reached its bound on what is not settled."""
-        bounds = self._bounds
-        return (
-            len(reading.arrived) >= bounds.unsettled_records
-            or reading.unsettled_bytes >= bounds.unsettled_bytes
+        self._lock = threading.Lock()
+        self._clock_s = clock_s
+        self._lanes = Lanes(lanes, width)
+        self._budget = PrefetchBudget(bounds)
+        self._deaggregator = Deaggregator(clock_s, filter_by_hash_range=filter_by_hash_range)
+        self._admission = Admission(
+            bounds, self._lanes, self._budget, self._deaggregator, assign_keys
         )
+        self._refill_at = bounds.channel_records // 2
+        self._idle: deque[Callable[[], None]] = deque()
+        """For each idle worker, the function that wakes it."""
+
+    # --- readers ----------------------------------------------------------------------------
+
+    def has_room(self, shard: ShardProgress, expected_bytes: int = 0) -> bool:
+        """Reserve room for a read until the next ``offer``, or notify the shard later."""
+        with self._lock:
+            return not shard.halted and self._budget.reserve(shard, expected_bytes)
 
     def offer(
-        self, reading: Reading, records: Sequence[ServiceRecord | HeldRecord], size_bytes: int
+        self, shard: ShardProgress, records: Sequence[ServiceRecord], size_bytes: int
     ) -> None:
-        """A reader has read these, in stream order."""
+        """Accept the result of a read, in stream order. A failed read offers no records."""
         with self._lock:
-            self._catch_up()
-            self._expect(reading, 0)
-            if records and not reading.halted:
-                if not reading.backlog:
-                    self._turns.append(reading)
-                reading.backlog.extend(records)
-                self._ahead_bytes += size_bytes
-                self._make_room(reading)
-                self._fill()
-                self._wake()
-            if self._short_of_bytes:
-                self._short_of_bytes = False
-                for each in list(self._asking):
-                    if self._wants_more(each):
-                        self._tell(each)
+            if records and not shard.halted:
+                self._admission.add(shard, records, size_bytes)
+                self._wake_worker()
+            self._budget.cancel(shard)
 
-    def end(self, reading: Reading) -> None:
-        """The shard has no more records than what was offered."""
+    def offer_redriven(self, delivery: Delivery) -> None:
+        """Accept a parked record, which starts ahead of the records from the stream."""
         with self._lock:
-            reading.ended = True
+            delivery.shard.arrived.append(delivery)
+            delivery.shard.unsettled_bytes += delivery.size_bytes
+            self._lanes.prioritize(delivery)
+            self._wake_worker()
 
-    def has_ended(self, reading: Reading) -> bool:
-        """Whether the shard has ended and everything in it is settled; if not, the reading is
-        notified later."""
+    def stop_skipping(self, shard: ShardProgress) -> None:
+        """Deliver records before the starting checkpoint too, because it was invalid."""
         with self._lock:
-            self._catch_up()
-            reading.watched = reading.watched or not reading.backlog
-            return reading.ended and not (reading.arrived or reading.backlog or reading.halted)
+            shard.skip_through = None
 
-    # --- for workers ------------------------------------------------------------------------
+    def unpause(self, shard: ShardProgress) -> None:
+        """Try again to determine the key of the shard's next record."""
+        with self._lock:
+            shard.paused = False
+            self._wake_worker()
+
+    def end(self, shard: ShardProgress) -> None:
+        """Record that the shard's last record was offered."""
+        with self._lock:
+            shard.ended = True
+            self._budget.cancel(shard)
+
+    def has_ended(self, shard: ShardProgress) -> bool:
+        """Return whether an ended shard is completely settled, or notify it later."""
+        with self._lock:
+            shard.watched = shard.watched or not shard.backlog
+            return shard.ended and not (shard.arrived or shard.backlog or shard.halted)
+
+    # --- workers ----------------------------------------------------------------------------
 
     def take(
-        self, done: HeldRecord | None = None, wake: Callable[[], None] | None = None
-    ) -> HeldRecord | None:
-        """What a worker starts now. ``done``: what its handler has just returned from. With None
-        nothing may start: ``wake`` is called once that has changed."""
-        if done is not None and (found := self._next_in_lane(done)) is not None:
-            return found
-        # Threads that block here queue up behind one that was interrupted, and from then on take
-        # turns at each record: three times the cost.
-        while not self._lock.acquire(blocking=False):
+        self, done: Delivery | None = None, wake: Callable[[], None] | None = None
+    ) -> Delivery | None:
+        """Settle ``done`` as handled and start the next record.
+
+        If no record can start, return None and call ``wake`` when that may have changed.
+        """
+        # A thread that blocks on a lock acquires it before it has the GIL again. Busy workers then
+        # form a convoy with a context switch for every record, so yield the GIL once instead.
+        if self._lock.locked():
             sleep(0)
-        try:
-            self._catch_up()
-            lane = None
+        with self._lock:
+            lanes, admission = self._lanes, self._admission
             if done is not None:
                 self.handled += 1
-                self._settle(done)
-                lane = done.lane
-            found = self._next(lane)
-            if found is None and wake is not None:
-                if self.stopped:
-                    wake()
-                elif wake not in self._idle:
-                    self._idle.append(wake)
+                done.shard.settle(done)
+            while not self.stopped:
+                if lanes.waiting <= self._refill_at and admission.turns:
+                    admission.fill()
+                delivery, done = lanes.start_next(done), None
+                if delivery is None:
+                    admission.fill()
+                    if not lanes.ready:
+                        break
+                elif self._clock_s() >= delivery.shard.deadline_s:
+                    self._halt(delivery.shard, close=True, lost=True)
+                    self._release(delivery)
+                else:
+                    if self._idle and lanes.ready:
+                        self._wake_worker()
+                    return delivery
+            if done is not None:
+                lanes.finish(done)
+            if wake is not None and self.stopped:
+                wake()
+            elif wake is not None and wake not in self._idle:
+                self._idle.append(wake)
+            return None
+
+    def settle(self, *deliveries: Delivery, handled: bool = False) -> None:
+        """Settle started records that were ``handled``, dropped or parked."""
+        with self._lock:
+            self.handled += len(deliveries) * handled
+            for each in deliveries:
+                each.shard.settle(each)
+                self._lanes.finish(each)
+            self._wake_worker()
+
+    def set_aside(self, delivery: Delivery) -> None:
+        """Make a started record and its key wait until ``resume``."""
+        with self._lock:
+            if delivery.shard.halted:
+                self._release(delivery)
+            else:
+                self._lanes.set_aside(delivery)
+                self._wake_worker()
+
+    def resume(self, delivery: Delivery) -> None:
+        with self._lock:
+            if delivery.state == "backing off":
+                self._lanes.prioritize(delivery)
+                self._wake_worker()
+
+    def release(self, delivery: Delivery) -> None:
+        """Leave a started record to the shard's next owner."""
+        with self._lock:
+            self._release(delivery)
+
+    def confirm(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
+        """Of records that were taken a while ago, return those whose handler may still be called.
+
+        The others are released if their lease is ending, or queued behind their key if it failed.
+        """
+        with self._lock:
+            lanes, now_s = self._lanes, self._clock_s()
+            draining = {x: x.to_finish() for x in {each.shard for each in deliveries} if x.halted}
+            confirmed, released = [], []
+            for each in deliveries:
+                shard = each.shard
+                blocked = lanes.aside and not shard.is_redrive and lanes.is_blocked(each)
+                if (
+                    self.stopped
+                    or now_s >= shard.deadline_s
+                    or (shard.halted and (blocked or each not in draining[shard]))
+                ):
+                    released.append(each)
+                elif blocked:
+                    lanes.queue_behind_key(each)
+                else:
+                    confirmed.append(each)
+            self._release(*released)
+            return confirmed
+
+    def behind(self, first: Delivery, taken: Collection[Delivery], limit: int) -> list[Delivery]:
+        """Return the records that follow ``first`` in its shard and key, without a gap.
+
+        None of them can start before ``first`` is settled. ``taken`` is the caller's own batch.
+        """
+        with self._lock:
+            arrived, found = first.shard.arrived, list[Delivery]()
+            for each in islice(arrived, arrived.index(first) + 1, None):
+                if first.key is None or len(found) == limit:
+                    break
+                if each.key == first.key and each.order_key == first.order_key:
+                    if each.state != "waiting" and each not in taken:
+                        break
+                    found.append(each)
             return found
-        finally:
-            self._lock.release()
 
-    def settle(self, *records: HeldRecord, handled: bool = False) -> None:
-        """Done with what was taken: ``handled``, dropped or parked."""
+    def upcoming(self) -> list[Delivery]:
+        """Return the admitted records that have not started."""
         with self._lock:
-            self._catch_up()
-            self.handled += len(records) * handled
-            for record in records:
-                self._settle(record)
-                self._leave_lane(record)
-            self._wake()
-
-    def set_aside(self, record: HeldRecord) -> None:
-        """What was taken is to start again, after ``resume``; until then its key waits."""
-        with self._lock:
-            self._catch_up()
-            if record.reading.halted:
-                self._release(record)
-            else:
-                record.state = "backing off"
-                self._aside.setdefault(_name(record), deque((record,)))
-                self._leave_lane(record)
-            self._wake()
-
-    def resume(self, record: HeldRecord) -> None:
-        with self._lock:
-            if record.state == "backing off":
-                self._let_out(record)
-                self._wake()
-
-    def release(self, record: HeldRecord) -> None:
-        """What was taken will not be settled here."""
-        with self._lock:
-            self._release(record)
-            self._wake()
-
-    def may_start(self, record: HeldRecord) -> bool:
-        """Whether what was taken a while ago may still start."""
-        reading = record.reading
-        with self._lock:
-            if reading.closed or (reading.halted and record not in _to_finish(reading)):
-                return False
-            return self._clock_s() < reading.deadline_s
-
-    def joins_its_key(self, record: HeldRecord) -> bool:
-        """Puts what was taken, but not started, behind its key if that is set aside; says whether
-        it was."""
-        with self._lock:
-            behind = self._aside.get(_name(record))
-            if behind is None or behind[0] is record:
-                return False
-            if record.reading.halted:
-                self._release(record)
-            else:
-                record.state = "waiting"
-                self._leave_lane(record)
-                behind.append(record)
-            return True
-
-    def behind(self, record: HeldRecord, most: int) -> list[HeldRecord]:
-        """What waits behind a running record, of its key and its shard, oldest first; it goes on
-        waiting."""
-        with self._lock:
-            arrived = () if record.key is None else record.reading.arrived
-            mine = [x for x in arrived if x.state == "waiting" and x.key == record.key]
-            return mine[:most]
+            return self._lanes.queued()
 
     def stop(self) -> None:
-        """Nothing starts any more."""
+        """Start no more records, and wake all workers."""
         with self._lock:
             self.stopped = True
             while self._idle:
                 self._idle.popleft()()
 
-    # --- for the keeper of the lease --------------------------------------------------------
+    # --- lease writers ----------------------------------------------------------------------
 
-    def moved_past(self, reading: Reading, place: tuple[str, int]) -> tuple[str, int] | None:
-        """The mark, if it is elsewhere; if not, the reading is notified once it moves."""
+    def set_deadline(self, shard: ShardProgress, deadline_s: float) -> None:
         with self._lock:
-            self._catch_up()
-            if reading.closed or reading.mark in (None, place):
-                reading.watched = True
+            shard.deadline_s = deadline_s
+
+    def moved_past(self, shard: ShardProgress, place: tuple[str, int]) -> tuple[str, int] | None:
+        """Return the watermark if it differs from ``place``, or notify the shard when it moves."""
+        with self._lock:
+            if shard.closed or shard.mark in (None, place):
+                shard.watched = True
                 return None
-            return reading.mark
+            return shard.mark
 
-    def halt(self, reading: Reading) -> None:
-        """Nothing more is read, and nothing starts but what arrived before something that has
-        started: without that the next owner would deliver what has started a second time."""
+    def halt(self, shard: ShardProgress) -> None:
+        """Begin to drain a shard: start only the records in ``ShardProgress.to_finish``."""
         with self._lock:
-            self._catch_up()
-            if not reading.halted:
-                reading.halted = True
-                self._drop_backlog(reading)
-                self._forget(reading, _to_finish(reading))
-                self._wake()
+            self._halt(shard)
 
-    def is_idle(self, reading: Reading) -> bool:
-        """Whether nothing of a halted reading runs or is going to start; if not, it is notified
-        later."""
+    def is_idle(self, shard: ShardProgress) -> bool:
+        """Return whether a halted shard is drained, or notify it later."""
         with self._lock:
-            self._catch_up()
-            reading.watched = True
-            return all(each.state in ("settled", "abandoned") for each in reading.arrived)
+            shard.watched = True
+            return all(each.state in ("settled", "abandoned") for each in shard.arrived)
 
-    def close(self, reading: Reading, *, lost: bool = False) -> None:
-        """Nothing of it starts any more, and what still runs moves no mark."""
+    def close(self, shard: ShardProgress, *, lost: bool = False) -> None:
+        """Start no more records of a shard, and freeze its watermark."""
         with self._lock:
-            self._catch_up()
-            self._close(reading, lost=lost)
-            self._wake()
+            self._halt(shard, close=True, lost=lost)
+
+    # --- statistics -------------------------------------------------------------------------
 
     @property
-    def keys_aside(self) -> int:
-        """Keys that wait for their next attempt."""
-        return len(self._aside)
+    def outside_range(self) -> int:
+        return self._deaggregator.outside_range
 
-    # --- inside: from the backlogs into the lanes -------------------------------------------
+    def wait_reason(self, shard: ShardProgress) -> str:
+        """Describe the limit that blocks the shard's reader."""
+        with self._lock:
+            return self._budget.wait_reason(shard)
 
-    def _expect(self, reading: Reading, size_bytes: int) -> None:
-        self._ahead_bytes += size_bytes - reading.expected_bytes
-        reading.expected_bytes = size_bytes
+    def usage(self) -> dict[str, int]:
+        """Return every budget and gauge. All are 0 when there is no record and no read."""
+        with self._lock:
+            backlogs = len(self._admission.turns)
+            return {**self._lanes.usage(), **self._budget.usage(), "backlogs": backlogs}
 
-    def _wants_more(self, reading: Reading) -> bool:
-        if len(reading.backlog) >= self._bounds.read_ahead_records or self.is_full(reading):
-            return False
-        ahead_bytes, expected_bytes = self._ahead_bytes, self._asking[reading]
-        if ahead_bytes and ahead_bytes + expected_bytes > self._bounds.read_ahead_bytes:
-            self._short_of_bytes = True
-            return False
-        return True
+    # --- with the lock held -----------------------------------------------------------------
 
-    def _fill(self) -> bool:
-        """Gives every shard with a backlog its fair share of the channel, by turns; returns
-        whether there is something to start."""
-        turns, places = self._turns, self._bounds.channel_records
-        passed_over = 0
-        while passed_over < len(turns) and self.waiting < places:
-            reading = turns[0]
-            count = min(
-                places - self.waiting,
-                max(1, places // len(turns)) - reading.waiting,
-                self._bounds.unsettled_records - len(reading.arrived) + reading.taken_back,
-            )
-            entered = self._admit(reading, count) if count > 0 else 0
-            passed_over = 0 if entered else passed_over + 1
-            if reading.backlog:
-                turns.rotate(-1)
-            else:
-                turns.popleft()
-                reading.watched = reading.watched or reading.ended or reading in self._asking
-            if reading in self._asking and self._wants_more(reading):
-                self._tell(reading)
-            if reading.ended and not (reading.backlog or reading.arrived):
-                self._tell(reading)  # what was left had been handled before
-        return bool(self._ready)
-
-    def _admit(self, reading: Reading, most: int) -> int:
-        """Lets up to so many records of a backlog enter; returns how many did. Each is registered
-        before anything else happens to it, and leaves the backlog only then."""
-        backlog, arrived, key_of = reading.backlog, reading.arrived, self._key_of
-        lanes, count, width = self._lanes, len(self._lanes), self._width
-        lane, entered, size_bytes = lanes[0], 0, 0
-        while backlog and entered < most:
-            first = backlog[0]
-            if type(first) is HeldRecord:
-                record = first
-            elif reading.skip_through is not None or first["Data"].startswith(MAGIC):
-                made = self._apart(reading, first)
-                backlog.popleft()
-                backlog.extendleft(reversed(made))
-                continue
-            else:
-                record = HeldRecord(reading, first)
-            if record.state == "read":
-                arrived.append(record)
-            else:
-                reading.taken_back -= 1
-            record.state = "waiting"
-            backlog.popleft()
-            if key_of is not None:
-                record.key = _key(key_of, record)
-            if count > 1:  # a record without a key has no order: any lane will do
-                name = record.sequence_number if record.key is None else record.key
-                lane = lanes[crc32(name.encode("utf-8", "surrogatepass")) % count]
-            record.lane = lane
-            lane.queue.append(record)
-            if lane.running < width and not lane.listed:
-                self._list(lane)
-            entered += 1
-            size_bytes += record.size_bytes
-        reading.waiting += entered
-        reading.unsettled_bytes += size_bytes
-        self.waiting += entered
-        self._ahead_bytes -= size_bytes
-        return entered
-
-    def _apart(self, reading: Reading, raw: ServiceRecord) -> list[HeldRecord]:
-        """The records of an aggregate, or the plain one; without what a reader that started at a
-        checkpoint reads again."""
-        inner = aggregate.unpack(raw["Data"])
-        if inner is None:
-            made = [HeldRecord(reading, raw)]
-        else:
-            made = [
-                HeldRecord(
-                    reading, {**raw, "PartitionKey": user.partition_key, "Data": user.data}, n
-                )
-                for n, user in enumerate(inner)
-                if _is_inside(reading, user)
-            ]
-            self.outside_range += len(inner) - len(made)
-        through = reading.skip_through
-        if through is not None:
-            number = int(raw["SequenceNumber"])
-            made = [each for each in made if (number, each.sub_sequence_number) > through]
-            if made:
-                reading.skip_through = None
-        return made
-
-    def _make_room(self, newcomer: Reading) -> None:
-        """Takes back, for ``_fill`` to give out anew, what others have beyond their share, if a
-        shard does not find its own free: a blocked handler of one must not keep out another."""
-        places = self._bounds.channel_records
-        holders = Counter(each.reading for lane in self._lanes for each in tuple(lane.queue))
-        share = max(1, places // len({newcomer, *holders, *self._turns}))
-        if newcomer.waiting + places - self.waiting >= share:
-            return
-        for reading, count in holders.items():
-            if count > share and reading is not newcomer:
-                if not reading.backlog:
-                    self._turns.append(reading)
-                back = self._take_out(reading, lambda _: True)
-                reading.backlog.extendleft(reversed(back))
-                reading.taken_back += len(back)
-                size_bytes = sum(each.size_bytes for each in back)
-                reading.unsettled_bytes -= size_bytes
-                self._ahead_bytes += size_bytes
-
-    # --- inside: starting and settling ------------------------------------------------------
-
-    def _next_in_lane(self, done: HeldRecord) -> HeldRecord | None:
-        """The short cut for a worker that goes on in its lane while nobody waits for anything:
-        without the lock, which costs as much as the rest. Whoever has the lock next catches up.
-
-        A reading that is halted at this very moment may not know of the start: then its next owner
-        starts the record, too.
-        """
-        queue, others_wait = done.lane.queue, self._aside or self._idle or done.reading.watched
-        if not queue or others_wait or self.stopped or self._width > 1:
-            return None
-        try:
-            found = queue.popleft()
-        except IndexError:  # taken out just now
-            return None
-        if self._clock_s() >= found.reading.deadline_s:
-            queue.appendleft(found)
-            return None
-        found.state = "running"
-        self._went_on.append((done, found))
-        return found
-
-    def _catch_up(self) -> None:
-        """Called with the lock, before anybody looks at what is settled."""
-        went_on, count, readings = self._went_on, 0, set()
-        while went_on:
-            done, found = went_on.popleft()
-            done.state = "settled"
-            found.reading.waiting -= 1
-            readings.add(done.reading)
-            count += 1
-        self.waiting -= count
-        self.handled += count
-        for each in readings:
-            self._advance(each)
-
-    def _list(self, lane: Lane) -> None:
-        if lane.running < self._width and (lane.queue or lane.returning):
-            lane.listed = True
-            self._ready.append(lane)
-
-    def _wake(self) -> None:
-        """One worker, if there is something to start; it wakes the next one."""
-        if self._idle and (self._ready or self._turns):
+    def _wake_worker(self) -> None:
+        """Wake one worker if there may be work. That worker wakes the next one."""
+        if self._idle and (self._lanes.ready or self._admission.turns):
             self._idle.popleft()()
 
-    def _next(self, lane: Lane | None) -> HeldRecord | None:
-        """``lane``: where the worker has its place, and goes on if it can."""
-        if self._turns and self.waiting <= self._refill_at:
-            self._fill()
-        while not self.stopped:
-            if lane is None:
-                if not (self._ready or (self._turns and self._fill())):
-                    return None
-                lane = self._ready.popleft()
-                lane.listed = False
-                lane.running += 1
-            if lane.returning:
-                record = lane.returning.popleft()
-            elif lane.queue:
-                record = lane.queue.popleft()
-                record.reading.waiting -= 1
-                self.waiting -= 1
-                if self._aside and (behind := self._aside.get(_name(record))) is not None:
-                    behind.append(record)
-                    continue
-            else:
-                lane.running -= 1
-                lane = None
-                continue
-            if self._clock_s() >= record.reading.deadline_s:
-                record.state = "abandoned"
-                self._close(record.reading, lost=True)
-                continue
-            record.state = "running"
-            if lane.running < self._width and not lane.listed:
-                self._list(lane)
-            if self._idle and self._ready:
-                self._wake()
-            return record
-        return None
-
-    def _settle(self, record: HeldRecord) -> None:
-        record.state = "settled"
-        if self._aside:
-            self._let_next_out(record)
-        self._advance(record.reading)
-
-    def _advance(self, reading: Reading) -> None:
-        """The mark passes all that is settled in a row."""
-        if reading.closed:
-            return
-        arrived, passed = reading.arrived, None
-        while arrived and arrived[0].state == "settled":
-            passed = arrived.popleft()
-            reading.unsettled_bytes -= passed.size_bytes
-        if passed is not None:
-            reading.mark = passed.place
-        if reading.watched and (
-            passed is not None
-            or reading.halted
-            or (reading in self._asking and self._wants_more(reading))
-        ):
-            self._tell(reading)
-
-    def _leave_lane(self, record: HeldRecord) -> None:
-        lane = record.lane
-        lane.running -= 1
-        if not lane.listed:
-            self._list(lane)
-
-    def _tell(self, reading: Reading) -> None:
-        reading.watched = False
-        self._asking.pop(reading, None)
-        reading.notify()
-
-    # --- inside: keys that failed -----------------------------------------------------------
-
-    def _let_out(self, record: HeldRecord) -> None:
-        """The first of a key that was set aside may start."""
-        record.state = "waiting"
-        record.lane.returning.append(record)
-        if not record.lane.listed:
-            self._list(record.lane)
-
-    def _let_next_out(self, record: HeldRecord) -> None:
-        """The first of a key that was set aside is done with: what waits behind it may start."""
-        name = _name(record)
-        behind = self._aside.get(name)
-        if behind is None or behind[0] is not record:
-            return
-        behind.popleft()
-        if behind:
-            self._let_out(behind[0])
-        else:
-            del self._aside[name]
-
-    # --- inside: the end of a reading -------------------------------------------------------
-
-    def _release(self, record: HeldRecord) -> None:
-        """The mark will not pass it, so whatever arrived later will be read again: of a halted
-        reading none of that needs to start."""
-        reading = record.reading
-        record.state = "abandoned"
-        self._leave_lane(record)
-        self._let_next_out(record)
-        if reading.halted:
-            self._forget(reading, _to_finish(reading))
-        self._tell(reading)
-
-    def _close(self, reading: Reading, *, lost: bool) -> None:
-        reading.lost = reading.lost or lost
-        if not reading.closed:
-            reading.closed = reading.halted = True
-            self._drop_backlog(reading)
-            self._forget(reading, ())
-            self._tell(reading)
-
-    def _drop_backlog(self, reading: Reading) -> None:
-        self._expect(reading, 0)
-        if reading.backlog:
-            self._turns.remove(reading)
-        for each in reading.backlog:
-            self._ahead_bytes -= _size(each)
-            if type(each) is HeldRecord:
-                each.state = "abandoned"
-        reading.backlog.clear()
-
-    def _forget(self, reading: Reading, kept: Collection[HeldRecord]) -> None:
-        """Nothing else of a reading starts."""
-        gone = self._take_out(reading, lambda each: each not in kept)
-        for name, behind in list(self._aside.items()):
-            first = behind[0]
-            out = [x for x in behind if x.reading is reading and x not in kept]
-            out = [x for x in out if x.state != "running"]
-            for each in out:
-                behind.remove(each)
-            if first in out and first in first.lane.returning:
-                first.lane.returning.remove(first)
-            if not behind:
-                del self._aside[name]
-            elif behind[0] is not first:
-                self._let_out(behind[0])
-            gone += out
-        for each in gone:
+    def _release(self, *deliveries: Delivery) -> None:
+        for each in deliveries:
             each.state = "abandoned"
-        while reading.arrived and reading.arrived[-1].state == "abandoned":
-            reading.arrived.pop()  # as if it had never been read
+            self._lanes.finish(each)
+        # The watermark can never pass these records, and no later record of their keys may start.
+        # A shard that is not draining anyway must therefore restart from its checkpoint.
+        for shard in dict.fromkeys(each.shard for each in deliveries):
+            self._halt(shard, close=not shard.halted, lost=not shard.halted)
 
-    def _take_out(self, reading: Reading, chosen: Callable[[HeldRecord], bool]) -> list[HeldRecord]:
-        """Takes records of a reading that wait for their first start out of the lanes; returns
-        them in stream order."""
-        out = set()
-        for lane in self._lanes:
-            queue = _emptied(lane.queue)  # its worker takes from it without the lock
-            out |= (mine := {each for each in queue if each.reading is reading and chosen(each)})
-            lane.queue.extend(each for each in queue if each not in mine)
-        reading.waiting -= len(out)
-        self.waiting -= len(out)
-        return [each for each in reading.arrived if each in out]
-
-
-def _emptied(queue: deque[HeldRecord]) -> list[HeldRecord]:
-    found = []
-    with suppress(IndexError):
-        while True:
-            found.append(queue.popleft())
-    return found
-
-
-def _is_inside(reading: Reading, user: aggregate.UserRecord) -> bool:
-    """As the Kinesis Client Library decides it (``AggregatorUtil``)."""
-    if reading.hash_range is None:
-        return True
-    first, last = reading.hash_range
-    if user.explicit_hash_key is not None:
-        return first <= int(user.explicit_hash_key) <= last
-    digest = md5(user.partition_key.encode(), usedforsecurity=False).digest()
-    return first <= int.from_bytes(digest, "big") <= last
-
-
-def _key(key_of: KeyOf, record: Record) -> str | None:
-    try:
-        found = key_of(record)
-    except Exception:  # the worker asks again, and then it is the record that fails
-        return None
-    return found if isinstance(found, str) else None
-
-
-def _to_finish(reading: Reading) -> set[HeldRecord]:
-    """All that arrived before something that has started; nothing behind a record that will not be
-    settled here, which holds back the mark anyway."""
-    found: set[HeldRecord] = set()
-    before: list[HeldRecord] = []
-    for each in reading.arrived:
-        if each.state in ("abandoned", "backing off"):
-            break
-        before.append(each)
-        if each.state != "waiting":
-            found.update(before)
-            before.clear()
-    return found
-
-
-def _size(each: ServiceRecord | HeldRecord) -> int:
-    return each.size_bytes if type(each) is HeldRecord else len(each["Data"])
-
-
-def _name(record: HeldRecord) -> str | HeldRecord:
-    return record if record.key is None else record.key
+    def _halt(self, shard: ShardProgress, *, close: bool = False, lost: bool = False) -> None:
+        shard.halted = True
+        shard.closed |= close
+        shard.lost |= lost
+        self._admission.discard(shard)
+        self._lanes.abandon(shard, keep=shard.to_finish())
+        shard.forget_abandoned()
+        shard.wake()
+        self._wake_worker()

@@ -11,43 +11,51 @@ from random import Random
 
 from shardlane.clock import SystemClock
 from shardlane.consumer.leases import OWNER_PREFIX, LeaseTimings
-from shardlane.errors import SettingsError
+from shardlane.deprecation import renamed_argument, renamed_attribute
+from shardlane.validation import check_number, invalid
 
 MIB = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """Back-pressure blocks at these; nothing is ever dropped because of one."""
+    """Memory limits. When one is reached, reading pauses; no record is dropped.
+
+    Args:
+        channel_records: Records of all shards that are queued for a handler.
+        channel_bytes: The payload size of those records. The last one may exceed it.
+        unsettled_records: For each shard, the records from its oldest unsettled one onward.
+        unsettled_bytes: For each shard, the payload size of those records.
+        read_ahead_records: A shard is read again when fewer of its records are prefetched.
+        read_ahead_bytes: Prefetched payload of all shards, including reads in flight.
+
+    Raises:
+        SettingsError: A limit is less than 1.
+
+    Example:
+        ``Tuning(bounds=Bounds(read_ahead_bytes=16 * 1024 * 1024))``
+    """
 
     channel_records: int = 64
-    """Records that have not started, of all shards together: enough to keep lanes busy, few enough
-    that what a stop gives back is little."""
+    channel_bytes: int = 64 * MIB
     unsettled_records: int = 10_000
-    """Per shard: set aside, running, or settled beyond the watermark. Then its reader waits."""
     unsettled_bytes: int = 64 * MIB
-    """Per shard: their payload."""
     read_ahead_records: int = 500
-    """Per shard: a reader asks for more when fewer than these are left of what it has read, so
-    that a read and the handlers overlap."""
     read_ahead_bytes: int = 64 * MIB
-    """Of all shards together: payload that was read and is not in the channel yet, and what the
-    reads under way may bring."""
 
     def __post_init__(self) -> None:
         for each in fields(self):
-            if getattr(self, each.name) < 1:
-                raise SettingsError(f"{each.name}={getattr(self, each.name)}: allowed is 1 or more")
+            check_number(each.name, getattr(self, each.name), 1, allow_infinity=True)
 
 
 def new_owner() -> str:
-    """A name that no other run has or had, and that says where to look."""
+    """Return a unique lease owner name that identifies the host and the process."""
     return f"{OWNER_PREFIX}{socket.gethostname()}/{os.getpid()}/{uuid.uuid4()}"
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """Monotonic time is the event loop's own."""
+    """What a simulation replaces. Monotonic time always comes from the event loop."""
 
     owner: Callable[[], str] = new_owner
     """Names the holder of leases, anew for each run."""
@@ -58,16 +66,53 @@ class Environment:
     """False in virtual time: plain handlers block the loop there."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+_TIMINGS = LeaseTimings()
+_BOUNDS = Bounds()
+
+
+@dataclass(frozen=True, slots=True, init=False)
 class Tuning:
-    """The defaults suit production; tests and simulations bring their own environment."""
+    """Settings that rarely need to change.
 
-    timings: LeaseTimings = field(default_factory=LeaseTimings)
-    bounds: Bounds = field(default_factory=Bounds)
-    environment: Environment = field(default_factory=Environment)
-    report_s: float = 60.0
-    """Between two reports of the stats: CloudWatch keeps a value a minute."""
+    Args:
+        timings: Lease durations and intervals.
+        bounds: Memory limits.
+        environment: The clock, randomness and owner name, for tests and simulations.
+        report_s: The interval between reports to the subscription's ``report_to``.
 
-    def __post_init__(self) -> None:
-        if self.report_s <= 0:
-            raise SettingsError(f"report_s={self.report_s!r}: allowed is more than 0 seconds")
+    Raises:
+        SettingsError: An argument is invalid.
+
+    Example:
+        ``Subscription("orders", tuning=Tuning(timings=LeaseTimings(drain_s=90)))``
+    """
+
+    timings: LeaseTimings
+    bounds: Bounds
+    environment: Environment
+    report_s: float
+
+    def __init__(
+        self,
+        *,
+        timings: LeaseTimings = _TIMINGS,
+        bounds: Bounds = _BOUNDS,
+        environment: Environment | None = None,
+        report_s: float = 60.0,
+        terms: LeaseTimings | None = None,
+        machine: Environment | None = None,
+    ) -> None:
+        timings = renamed_argument("Tuning(terms=)", terms, "timings=", timings)
+        environment = renamed_argument("Tuning(machine=)", machine, "environment=", environment)
+        if not isinstance(timings, LeaseTimings):
+            raise invalid("timings", "a LeaseTimings", timings)
+        if not isinstance(bounds, Bounds):
+            raise invalid("bounds", "a Bounds", bounds)
+        check_number("report_s", report_s, exclusive=True, allow_infinity=True)
+        object.__setattr__(self, "timings", timings)
+        object.__setattr__(self, "bounds", bounds)
+        object.__setattr__(self, "environment", environment or Environment())
+        object.__setattr__(self, "report_s", report_s)
+
+    terms = renamed_attribute("Tuning.terms", "timings")
+    machine = renamed_attribute("Tuning.machine", "environment")

@@ -1,405 +1,329 @@
-"""What happens around a handler call of the worker: parked keys, failures, and their redrive.
+"""Carries out the failure policy before and after a handler call.
 
-``shardlane.batch.Settlement`` decides, as for Lambda. Here it is asked without keeping the event
-loop from anything, and what it says is carried out on the channel.
+``Settlement`` makes the decisions, as it does in Lambda. ``STOP`` leaves a record unsettled and
+retries it indefinitely: its key waits, and so does its shard once that reaches its limit of
+unsettled records.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, TypeVar, assert_never
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import assert_never
 
-from shardlane.consumer.channel import Channel, HeldRecord, Reading
+from shardlane.consumer.channel import Channel
+from shardlane.consumer.crashes import CRASHES, CrashDetector
+from shardlane.consumer.held_record import snapshot
+from shardlane.consumer.lot_client import LotClient
+from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.redrive import Redriver
 from shardlane.consumer.stats import Counters, Held
-from shardlane.consumer.threads import DaemonPool, Signal, loop_caller
-from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.parking.lot import BEHIND, LostOwnership, OpenLot, ParkingLot, Settled
-from shardlane.parking.redrive import Redrive, Redriven
-from shardlane.parking.stores import MOST_BEHIND, First, OwnerCheck
-from shardlane.policy import Action, Backoff, Policies, Verdict, reason_of
-from shardlane.record import Record
-from shardlane.settlement import RecentFailures, Settlement
-
-if TYPE_CHECKING:
-    from shardlane.consumer.config import Environment
+from shardlane.credit import Credit
+from shardlane.errors import ParkingError, ProcessCrashed, StoreUnavailable
+from shardlane.parking.lot import LostOwnership
+from shardlane.parking.stores import MOST_BEHIND
+from shardlane.policy import Action, Outcome, Park, Policies, Verdict
+from shardlane.settlement import Settlement
+from shardlane.tracebacks import TracebackLimiter
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
-REDRIVE_S = 60.0
-"""Between two looks for parked keys that are due."""
-_HOLD_MS = 300_000.0
-"""For how long a redrive holds a key from one record to the next: longer than a handler runs."""
-_THREADS = 16
-_ASK_AGAIN = Backoff(first_ms=100.0, factor=2.0, most_ms=5_000.0)
-_PARK_AGAIN_MS = 1000.0
-"""Before a lot that did not answer is asked again, on average."""
+_WINDOW_S = 30.0
+"""The period to which an explicit ``max_new_keys`` applies."""
+_RETRY_MS = 1000.0
+"""The average wait after an error of the parking table."""
+_LIFT_WAIT_MS = 50.0
+"""How often a record checks whether the redrive of its key has finished."""
 
 
-class _LeasedLot(OpenLot):
-    """Checks with every write that the record's shard is still ours."""
+class Parking:
+    """The parts of a run that exist only if the failure policy has a parking lot."""
 
-    owner_check: Callable[[str], OwnerCheck | None] = staticmethod(lambda shard_id: None)
+    def __init__(self, client: LotClient, redriver: Redriver) -> None:
+        self.client = client
+        self.redriver = redriver
+        self.crashes = CrashDetector(client)
 
-    def park_first(self, record: Record, reason: str, attempts: int) -> First:
-        return self._of(record).park_first(record, reason, attempts)
-
-    def park_behind(
-        self, records: Sequence[Record], reason: str = BEHIND, attempts: int = 0
-    ) -> Settled:
-        return self._of(records[0]).park_behind(records, reason, attempts)
-
-    def _of(self, record: Record) -> OpenLot:
-        clock, draw, until_s = self._patience
-        owner = self.owner_check(record.shard_id)
-        return OpenLot(self.lot, clock=clock, until_s=until_s, draw=draw, owner=owner)
-
-
-class _Clock:
-    """For a lot that is asked once: whoever asks comes again by itself."""
-
-    def __init__(self, environment: Environment) -> None:
-        self.wall_ms = environment.wall_ms
-
-    def monotonic_s(self) -> float:
-        return 0.0
-
-    def sleep_s(self, seconds: float) -> None:
-        raise RuntimeError("it never waits")
+    def close(self) -> None:
+        self.crashes.close()
+        self.redriver.close()
+        self.client.close()
 
 
 class Failures:
-    """For the event loop; only ``is_parked`` and ``handled`` may be called from every thread, and
-    need to be only while ``is_watching``: a worker whose handlers never fail pays for nothing.
-
-    ``STOP`` leaves the record unfinished, as in Lambda, and as there it is tried again, for ever:
-    its key waits, and in the end its shard, at the bound on what is not settled.
-    """
+    """Runs on the event loop. Only ``needs_check`` may be called from other threads."""
 
     def __init__(
         self,
         channel: Channel,
         policies: Policies,
+        parking: Parking | None,
         counters: Counters,
-        clock_s: Callable[[], float],
-        environment: Environment,
+        draw: Callable[[], float],
     ) -> None:
         self.is_watching = False
-        """Whether a record has failed, or a key is parked."""
-        self._held: dict[HeldRecord, Held] = {}
-        """What ``STOP`` holds up, until it is settled."""
-        self.owner_check: Callable[[str], OwnerCheck | None] = lambda shard_id: None
-        """The condition that a shard's lease is ours; None where nobody else sees the leases."""
+        """While False, ``needs_check`` is False for every record and workers may skip it."""
         self._channel = channel
         self._policies = policies
+        self._parking = parking
         self._counters = counters
-        self._clock_s = clock_s
-        self._environment = environment
-        self._draw = environment.random.random
-        self._recent = RecentFailures(policies.max_new_keys) if policies.gives_up else None
-        self._settlement = Settlement(policies, None, self._admits, self._draw)
-        self.parked_keys = self._settlement.parked_keys
-        self._on_loop = loop_caller(asyncio.get_running_loop())
-        self._pool = DaemonPool("shardlane-parking", _THREADS)
-        self._learning = asyncio.Lock()
-        self._learnt = 0
-        """Answers to the question which keys are parked."""
-        self._parkings = 0
-        """Times that parking has begun or ended."""
-        self._under_way = 0
-        self._unsure: set[str] = set()
-        """Keys that may have been parked by a request without an answer: it may still arrive."""
-        self._looking: asyncio.Task[None] | None = None
-        self._redriven: dict[Reading, Exception | None] = {}
-        """Redriven records on their way, and what they failed with."""
-        self._redriving = asyncio.Lock()
-        self._stopping = Signal()
-        self._is_stopping = False
+        self._draw = draw
+        self._loop = asyncio.get_running_loop()
+        self._held: dict[Delivery, Held] = {}
+        self._tracebacks = TracebackLimiter()
+        self._credit = Credit(self._loop.time)
+        self._credited = 0
+        self._settlement = Settlement(
+            policies,
+            None,
+            draw=draw,
+            credit=self._credit,
+            parked_keys=set() if parking is None else parking.client.keys,
+            window_s=_WINDOW_S,
+        )
 
     @property
     def held(self) -> list[Held]:
-        """Longest first."""
-        for record in [each for each in self._held if each.state in ("settled", "abandoned")]:
-            del self._held[record]
-        return sorted(self._held.values(), key=lambda each: each.since_s)
+        """The records that ``STOP`` keeps retrying, oldest first."""
+        self.forget_settled()
+        return list(self._held.values())
 
-    def is_parked(self, record: HeldRecord) -> bool:
-        """Whether ``start`` is to be asked before the handler is called."""
-        return record.parked or record.order_key in self.parked_keys
-
-    def handled(self, record: HeldRecord) -> None:
-        """The handler returned."""
-        if self._recent is not None:
-            self._recent.saw(record.order_key)
-
-    async def start(self, record: HeldRecord, others: Sequence[HeldRecord] = ()) -> bool:
-        """Parks a record of a parked key, and with it what waits behind it: ``others``, which were
-        taken too, first. Returns whether it is to be handled after all."""
-        if record.reading in self._redriven:
-            return True
-        if not record.parked:
-            together = [record, *self._behind(record, others)]
-            try:
-                settled = await self._parked_behind(together)
-            except LostOwnership:
-                self.forget(record)
-                return False
-            except ParkingError as error:
-                _log.warning("%s: cannot be parked yet: %s", _name(record), error)
-                self._try_again(record)
-                return False
-            self._unsure.discard(record.order_key)
-            for index in settled.indexes:
-                together[index].parked = True
-        if record.parked:
-            self._settle_parked(record)
-            return False
-        if not self._channel.may_start(record):  # its deadline has passed meanwhile
-            self.forget(record)
-            return False
-        return True
-
-    async def finish(self, record: HeldRecord, error: Exception) -> None:
-        """The handler failed: does what the record's policy says."""
-        record.undo_changes()
-        if record.reading in self._redriven:
-            self._redriven[record.reading] = error
-            self._channel.settle(record)
-            return
-        self.is_watching = True
-        record.failures += 1
-        self._counters.failures += 1
-        try:
-            verdict = await self._judged(record, error)
-        except LostOwnership:
-            self.forget(record)
-        except StoreUnavailable as unavailable:
-            self._unsure.add(record.order_key)
-            _log.warning("%s: cannot be parked yet: %s", _name(record), unavailable)
-            self._try_again(record)
-        else:
-            self._carry_out(record, error, verdict)
-
-    def forget(self, record: HeldRecord) -> None:
-        """It is no longer ours to settle."""
-        self._channel.release(record)
-
-    # --- which keys are parked --------------------------------------------------------------
+    def forget_settled(self) -> None:
+        for each in list(self._held):
+            if each.state in ("settled", "abandoned"):
+                self._held.pop(each, None)
 
     async def learn(self) -> None:
-        """Reads which keys are parked; returns once it has an answer to a question that was asked
-        after this call. Raises ``ParkingError`` if the lot cannot be used."""
-        lot = self._policies.lot
-        if lot is None:
-            return
-        before, failures = self._learnt, 0
-        async with self._learning:
-            opened = await self._open(lot)
-            while self._learnt <= before:  # else another shard's question will do for this one
-                known, parkings = frozenset(self.parked_keys), self._parkings
-                try:
-                    keys = await self._ask(opened.parked_keys)
-                except StoreUnavailable as error:
-                    failures += 1
-                    _log.warning("which keys are parked cannot be read: %s", error)
-                    await asyncio.sleep(_ASK_AGAIN.wait_ms(failures, self._draw()) / 1000)
+        """Read the parked keys. A newly taken shard must wait for this before it is read."""
+        if self._parking is not None:
+            client = self._parking.client
+            self._settlement.lot = await client.open()
+            await client.refresh()
+            if client.keys.needs_checks:
+                self.is_watching = True
+
+    def search_for_crash(self, shard: ShardProgress, taken_ms: float) -> None:
+        """Check whether a record of this shard killed its previous owner."""
+        policies = self._policies
+        stops = policies.of(ProcessCrashed()).action is Action.STOP or policies.max_new_keys == 0
+        if self._parking is not None and not stops:
+            self.is_watching = True
+            self._parking.crashes.search(shard, taken_ms)
+
+    # --- before the handler -----------------------------------------------------------------
+
+    def needs_check(self, delivery: Delivery) -> bool:
+        """Return whether the handler call must be enclosed in ``start`` and ``finish``."""
+        if delivery.parked or delivery.key_error is not None:
+            return True
+        if self._parking is None or delivery.shard.is_redrive:
+            return False
+        for key in _parking_keys(delivery):
+            if self._parking.client.keys.status(key) is not False:
+                return True
+        return self._parking.crashes.needs_marker(delivery)
+
+    async def start(self, delivery: Delivery) -> bool:
+        """Return whether to call the handler. If not, the record has been dealt with."""
+        if not await self.screen([delivery]):
+            return False
+        if self._parking is None:
+            return True
+        crashes = self._parking.crashes
+        if await crashes.is_suspect(delivery) and await crashes.is_fatal(delivery):
+            delivery.failures = max(delivery.failures, CRASHES - 1)
+            await self._fail(delivery, Park(self._policies.reason(ProcessCrashed())))
+            if delivery.state != "settled":
+                crashes.leave(delivery)  # The next attempt must find the markers again.
+        elif self._channel.confirm([delivery]):
+            return True
+        await crashes.clear(delivery)
+        return False
+
+    async def screen(self, batch: Sequence[Delivery]) -> list[Delivery]:
+        """Park or postpone the records that must not reach the handler. Return the others."""
+        if not self.is_watching:
+            return self._channel.confirm(batch)
+        wanted: list[Delivery] = []
+        cleared: set[str] = set()
+        for each in self._channel.confirm(batch):
+            # A later record must not be set aside ahead of an earlier one in the same batch.
+            if each.shard.is_redrive or (each.order_key in cleared and not each.parked):
+                wanted.append(each)
+            elif not self._channel.confirm([each]) or not await self._passes_lot(each, batch):
+                continue
+            elif each.key_error is not None:
+                await self._fail(each, each.key_error)
+            else:
+                wanted.append(each)
+                cleared.add(each.order_key)
+        return self._channel.confirm(wanted)
+
+    async def has_suspect(self, batch: Sequence[Delivery]) -> bool:
+        """Return whether the records must run one by one, because one may kill the process."""
+        if self.is_watching and self._parking is not None:
+            for each in batch:
+                if await self._parking.crashes.is_suspect(each):
+                    return True
+        return False
+
+    async def _passes_lot(self, delivery: Delivery, batch: Sequence[Delivery]) -> bool:
+        """Return True if the record's key is not parked. Otherwise park or postpone the record."""
+        if self._parking is None:
+            return True
+        client = self._parking.client
+        try:
+            for key in _parking_keys(delivery):
+                if delivery.parked or not await client.is_parked(key, self._upcoming_keys(batch)):
                     continue
-                self._learnt += 1
-                self.parked_keys |= keys
-                self.is_watching = self.is_watching or bool(keys)
-                if not self._under_way and parkings == self._parkings:
-                    # Nothing was parked while the answer came: what it lacks was released.
-                    self.parked_keys -= known - keys - self._unsure
-
-    async def _open(self, lot: ParkingLot) -> OpenLot:
-        def opened() -> OpenLot:  # it makes a client: that takes a while
-            made = _LeasedLot(lot, clock=_Clock(self._environment), until_s=None, draw=self._draw)
-            made.owner_check = self.owner_check
-            return made
-
-        if self._settlement.lot is None:
-            in_thread = self._environment.has_threads
-            self._settlement.lot = await self._pool.run(opened) if in_thread else opened()
-        return self._settlement.lot
-
-    async def _look_again(self) -> None:
-        """Others may have released keys meanwhile."""
-        try:
-            await self.learn()
+                if self._parking.redriver.is_finishing(key):
+                    # Parking more would keep a busy key's redrive from ever reaching the end.
+                    self._retry(delivery, _LIFT_WAIT_MS)
+                    return False
+                await self._park_behind(client, key, delivery, batch)
         except ParkingError as error:
-            _log.error("which keys are parked cannot be read: %s", error)
+            self._on_table_error(delivery, error)
+            return False
+        if delivery.parked:
+            self._counters.parked += 1
+            self._channel.settle(delivery)
+        return not delivery.parked
 
-    # --- redriving --------------------------------------------------------------------------
+    def _upcoming_keys(self, batch: Sequence[Delivery]) -> Iterator[str]:
+        for each in chain(batch, self._channel.upcoming()):
+            yield from _parking_keys(each)
 
-    async def redrive_for_ever(self) -> None:
-        """Tries the parked keys again that are due, once a minute."""
-        while not self._is_stopping:
-            await self._stopping.wait(self._clock_s() + REDRIVE_S)
-            if self._policies.lot is not None and not self._is_stopping:
-                try:
-                    await self.redrive(None)
-                except ParkingError as error:
-                    _log.warning("parked records cannot be tried again yet: %s", error)
-
-    async def redrive(self, hashes: Collection[str] | None) -> dict[str, Redriven]:
-        """Hands parked records of these keys, or of all that are due, to the handler. They go
-        through the lanes as all others do."""
-        assert self._policies.lot is not None
-        await self._open(self._policies.lot)
-        run = Redrive(
-            self._policies.lot,
-            self._policies,
-            clock=_Clock(self._environment),
-            draw=self._draw,
-            hold_ms=_HOLD_MS,
-            keys=hashes,
-            may_start=lambda: not self._is_stopping,
-            until_s=None,
-        )
-        async with self._redriving:
-            while (record := await self._ask(run.next_record)) is not None:
-                error = await self._through_its_lane(record)
-                self._counters.redriven += error is None
-                await self._ask(lambda error=error: run.finish(error))  # type: ignore[misc]
-        return run.redriven
-
-    async def stop_redriving(self, within_s: float) -> None:
-        """Waits for the record that is under way."""
-        self._is_stopping = True
-        self._stopping.set()
+    async def _park_behind(
+        self, client: LotClient, key: str, first: Delivery, batch: Sequence[Delivery]
+    ) -> None:
+        together = [first, *self._channel.behind(first, set(batch), MOST_BEHIND - 1)]
+        records = [snapshot(each, key) for each in together]
         try:
-            async with asyncio.timeout(within_s), self._redriving:
-                pass
-        except TimeoutError:
-            _log.warning("a redriven record is still being handled: its key is held for a while")
-
-    async def _through_its_lane(self, record: Record) -> Exception | None:
-        """Returns what the handler failed with. Such a record is under no lease: its fence is 0."""
-        raw = {
-            "SequenceNumber": record.sequence_number,
-            "PartitionKey": record.partition_key,
-            "Data": record.data,
-            "ApproximateArrivalTimestamp": record.arrival_ms / 1000,
-        }
-        reading, done = Reading(stream=record.stream, shard_id=record.shard_id), Signal()
-        reading.notify = self._on_loop(done.set)
-        redriven = HeldRecord(reading, raw, record.sub_sequence_number)
-        self._redriven[reading] = None
-        self.is_watching = True
-        try:
-            self._channel.end(reading)
-            self._channel.offer(reading, [redriven], redriven.size_bytes)
-            while not self._channel.has_ended(reading):
-                await done.wait()
-            return self._redriven[reading]
-        finally:
-            del self._redriven[reading]
-
-    # --- inside -----------------------------------------------------------------------------
-
-    def close(self) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-        self._pool.close()
-
-    def _admits(self, key: str) -> bool:
-        return self._recent is None or self._recent.admits(key, self._clock_s())
-
-    async def _judged(self, record: HeldRecord, error: Exception) -> Verdict:
-        """Raises ``StoreUnavailable`` if it is to be parked and nobody knows whether it is."""
-        attempts = record.failures
-        if self._settlement.lot is None:
-            return self._settlement.finish(record, error, attempts)
-        was_parked = record.order_key in self.parked_keys
-        self._parkings += 1
-        self._under_way += 1
-        try:
-            return await self._ask(lambda: self._settlement.finish(record, error, attempts))
+            settled = await client.call(self._settlement.start, records)
         except StoreUnavailable:
             raise
-        except ParkingError as refusal:
-            if not was_parked:
-                self.parked_keys.discard(record.order_key)  # for nothing was written
-            return Verdict(Action.STOP, f"cannot be parked ({refusal}): {reason_of(error)}")
-        finally:
-            self._parkings += 1
-            self._under_way -= 1
+        except ParkingError:  # The table may have rejected one of the later records.
+            settled = await client.call(self._settlement.start, records[:1])
+        for index in settled.indexes:
+            together[index].parked = True
 
-    def _carry_out(self, record: HeldRecord, error: Exception, verdict: Verdict) -> None:
+    # --- after the handler ------------------------------------------------------------------
+
+    async def finish(self, delivery: Delivery, error: Exception | None) -> None:
+        """Settle a record whose handler returned, or apply the policy for its ``error``."""
+        if self._parking is not None:
+            if delivery.shard.is_redrive and error is not None:
+                self._parking.redriver.fail(delivery, error)
+                return
+            await self._parking.crashes.clear(delivery)
+        if error is None:
+            self._channel.settle(delivery, handled=True)
+        else:
+            await self._fail(delivery, error)
+
+    def release(self, delivery: Delivery) -> None:
+        """Leave a record whose handler was cancelled to the shard's next owner."""
+        if self._parking is not None:
+            self._parking.crashes.leave(delivery)
+        self._channel.release(delivery)
+
+    async def _fail(self, delivery: Delivery, error: Exception) -> None:
+        delivery.failures += 1
+        self._counters.failures += 1
+        if delivery.first_error is None:
+            delivery.first_error = error
+        handled = self._channel.handled
+        if handled > self._credited:
+            self._credit.handled(handled - self._credited)
+            self._credited = handled
+        try:
+            verdict = await self._judge(delivery, error)
+        except StoreUnavailable as unavailable:
+            self._on_table_error(delivery, unavailable)
+        else:
+            self._carry_out(delivery, error, verdict)
+
+    async def _judge(self, delivery: Delivery, error: Exception) -> Verdict:
+        """Return the verdict on a failure. With ``PARK``, the record is already in the lot."""
+        finish = partial(
+            self._settlement.finish,
+            snapshot(delivery),
+            error,
+            delivery.failures,
+            first_error=delivery.first_error,
+        )
+        if self._parking is None:
+            return finish()
+        client, verdict = self._parking.client, None
+        try:
+            verdict = await client.call(finish)
+        except StoreUnavailable:
+            raise
+        except ParkingError as rejection:
+            reason = self._policies.reason(error, delivery.first_error)
+            return Verdict(Action.STOP, f"cannot be parked ({rejection}): {reason}")
+        finally:
+            # A table read that overlapped the write may have removed the key from the cache.
+            if verdict is None or verdict.action is Action.PARK:
+                self.is_watching = True
+                client.keys.add(delivery.order_key)
+        return verdict
+
+    def _carry_out(self, delivery: Delivery, error: Exception, verdict: Verdict) -> None:
+        attempts = f"{delivery.failures} attempt{'s' * (delivery.failures != 1)}"
+        log = partial(self._log_failure, delivery, error, verdict)
         if verdict.action is Action.PARK:
-            _log.error(
-                "%s: parked after %d attempts, and its key waits with it: %s",
-                _name(record),
-                record.failures,
-                verdict.reason,
-            )
-            self._settle_parked(record)
+            log(logging.ERROR, f"was parked with its key after {attempts}")
+            self._counters.parked += 1
+            self._channel.settle(delivery)
         elif verdict.action is Action.DROP:
-            _log.warning("%s: dropped: %s", _name(record), verdict.reason)
+            log(logging.WARNING, "was dropped")
             self._counters.dropped += 1
-            self._channel.settle(record)
+            self._channel.settle(delivery)
         elif verdict.action is Action.RETRY:
             self._counters.retries += 1
-            self._set_aside(record, verdict.wait_ms)
+            self._retry(delivery, verdict.wait_ms)
         elif verdict.action is Action.STOP:
-            self._hold(record, error, verdict)
+            if delivery not in self._held:
+                log(logging.ERROR, f"failed after {attempts} and blocks its key until it succeeds")
+            self._hold(delivery, verdict.reason)
+            backoff = self._policies.of(error).backoff
+            self._retry(delivery, backoff.wait_ms(delivery.failures, self._draw()))
         else:
             assert_never(verdict.action)
 
-    def _hold(self, record: HeldRecord, error: Exception, verdict: Verdict) -> None:
-        """It stays unfinished, and is tried again."""
-        failures = record.failures
-        if record not in self._held:
-            _log.error(
-                "%s failed %d times and holds up its key until it is handled: %s",
-                _name(record),
-                failures,
-                verdict.reason,
-            )
-        before = self._held.get(record)
-        since_s = self._clock_s() if before is None else before.since_s
-        self._held[record] = Held(
-            record.shard_id, record.sequence_number, failures, since_s, verdict.reason
+    def _log_failure(
+        self, delivery: Delivery, error: Exception, verdict: Verdict, level: int, outcome: str
+    ) -> None:
+        details = verdict.reason
+        if not isinstance(error, Outcome) and self._tracebacks.admits(error, self._loop.time()):
+            details += "\n" + self._policies.traceback(error, delivery.first_error)
+        _log.log(level, "%s %s: %s", str(delivery), outcome, details)
+
+    def _hold(self, delivery: Delivery, reason: str) -> None:
+        before = self._held.get(delivery)
+        since_s = self._loop.time() if before is None else before.since_s
+        self._held[delivery] = Held(
+            delivery.shard.shard_id, delivery.sequence_number, delivery.failures, since_s, reason
         )
-        wait_ms = self._policies.of(error).backoff.wait_ms(failures, self._draw())
-        self._set_aside(record, wait_ms)
-        if verdict.too_many_fail and (self._looking is None or self._looking.done()):
-            self._looking = asyncio.create_task(self._look_again())
 
-    def _settle_parked(self, record: HeldRecord) -> None:
-        self._counters.parked += 1
-        self._channel.settle(record)
+    def _on_table_error(self, delivery: Delivery, error: ParkingError) -> None:
+        if isinstance(error, LostOwnership):
+            self._channel.release(delivery)
+        else:
+            _log.warning("%s is waiting for the parking table: %s", str(delivery), error)
+            self._retry(delivery, _RETRY_MS * 2 * self._draw())
 
-    def _try_again(self, record: HeldRecord) -> None:
-        """When it starts again, what is right then is done."""
-        self._set_aside(record, _PARK_AGAIN_MS * 2 * self._draw())
-
-    def _set_aside(self, record: HeldRecord, wait_ms: float) -> None:
-        self._channel.set_aside(record)
-        asyncio.get_running_loop().call_later(wait_ms / 1000, self._channel.resume, record)
-
-    def _behind(self, record: HeldRecord, others: Sequence[HeldRecord]) -> list[HeldRecord]:
-        """For one transaction: an owner check is about one shard, a parked key is one key."""
-        key = record.order_key
-        waiting = [*others, *self._channel.behind(record, MOST_BEHIND)]
-        mine = [each for each in waiting if each.order_key == key and not each.parked]
-        return [each for each in mine if each.reading is record.reading][: MOST_BEHIND - 1]
-
-    async def _parked_behind(self, together: Sequence[HeldRecord]) -> Settled:
-        try:
-            return await self._ask(lambda: self._settlement.start(together))
-        except StoreUnavailable:
-            raise
-        except ParkingError:  # it may be one of the others that does not fit
-            return await self._ask(lambda: self._settlement.start(together[:1]))
-
-    async def _ask(self, call: Callable[[], T]) -> T:
-        lot = self._settlement.lot
-        return await self._pool.run(call) if lot is None or lot.blocking else call()
+    def _retry(self, delivery: Delivery, wait_ms: float) -> None:
+        self._channel.set_aside(delivery)
+        self._loop.call_later(wait_ms / 1000, self._channel.resume, delivery)
 
 
-def _name(record: HeldRecord) -> str:
-    return f"{record.reading.shard_id}: {record.place[0]}"
+def _parking_keys(delivery: Delivery) -> tuple[str, ...]:
+    """A partition key that was parked before ``key=`` was set still blocks all of its records."""
+    if delivery.custom_key is None or delivery.partition_key is None:
+        return (delivery.order_key,)
+    return delivery.custom_key, delivery.partition_key

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
-from shardlane.consumer.channel import Channel, Reading, ServiceRecord
+from shardlane.consumer.channel import Channel
 from shardlane.consumer.errors import KinesisRefused
 from shardlane.consumer.leases import (
     ENDED,
@@ -26,6 +26,7 @@ from shardlane.consumer.leases import (
     WriteResult,
 )
 from shardlane.consumer.lineage import Shard
+from shardlane.consumer.progress import ServiceRecord, ShardProgress
 from shardlane.consumer.reader import Read, ShardMissing, StartingPosition
 from shardlane.consumer.retention import GapDetector
 from shardlane.consumer.shard_sync import ShardSync
@@ -74,7 +75,7 @@ class ShardConsumer:
     channel: Channel
     read_shard: Read
     learn_parked_keys: Callable[[], Awaitable[None]]
-    abandon: Callable[[Reading], None]
+    abandon: Callable[[ShardProgress], None]
     """Cancels what can be cancelled of a lost reading."""
     counters: Counters
     random: Random
@@ -219,7 +220,7 @@ class ShardConsumer:
         self._report_gap(f"Kinesis rejected the position {self.position} ({refusal})")
         self._gaps.restart()
         self.position = StartingPosition.horizon()
-        self.reading.skip_through = None
+        self.channel.stop_skipping(self.reading)
 
     async def confirm(self, since_s: float) -> None:
         """Waits for a write to the lease that was sent at or after a time, and succeeded."""
@@ -229,9 +230,9 @@ class ShardConsumer:
             self._for_writer.set()
             await written
 
-    def _new_reading(self) -> Reading:
+    def _new_reading(self) -> ShardProgress:
         checkpoint, hash_range = self.held.lease.checkpoint, self.held.lease.hash_range
-        reading = Reading(
+        reading = ShardProgress(
             stream=self.sync.stream.name,
             shard_id=self.shard_id,
             fence=self.held.fence,
@@ -319,7 +320,7 @@ class ShardConsumer:
         held, sent_s = self.held, self._clock_s()
         answer = await self._answer(change, sent_s)
         result = held.judge(answer, sent_s)
-        self.reading.deadline_s = held.deadline_s
+        self.channel.set_deadline(self.reading, held.deadline_s)
         self._resolve_confirmations()
         if result is WriteResult.LOST:
             return self._after_refusal(change, answer)
@@ -434,7 +435,7 @@ class ShardConsumer:
         return self._stall.error or "waiting for a response from Kinesis"
 
     def _back_pressure(self) -> str:
-        return f"back-pressure: {self._backlog()}"
+        return f"back-pressure: {self.channel.wait_reason(self.reading)}; {self._backlog()}"
 
     def _backlog(self) -> str:
         oldest = self.reading.oldest

@@ -1,34 +1,35 @@
-"""How a subscription is doing, and where that is told."""
+"""The statistics of a subscription, and the sinks that receive them."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
-from shardlane.errors import SettingsError
-from shardlane.telemetry import embedded, print_line
+from shardlane.telemetry import NAMESPACE, embedded, print_line
+from shardlane.validation import check_integer, invalid
 
 
 @dataclass(slots=True)
 class Counters:
-    """Since the start of the run."""
+    """Totals since the start of the run."""
 
     handled: int = 0
     dropped: int = 0
     parked: int = 0
     redriven: int = 0
-    """Parked records that were handled after all, by this process; not among ``handled``."""
+    """Parked records that this process handled in a redrive. They also count as ``handled``."""
     retries: int = 0
     failures: int = 0
-    """Failed handler calls, those that were tried again among them."""
+    """Failed handler calls, including those that were retried."""
     reads: int = 0
-    """Answers: of GetRecords, or events of a subscription."""
+    """GetRecords responses and SubscribeToShard events."""
     records_read: int = 0
     bytes_read: int = 0
     throttles: int = 0
     read_errors: int = 0
-    """Reads without a usable answer, throttles not among them."""
+    """Failed reads, excluding throttled ones."""
     subscribes: int = 0
     leases_taken: int = 0
     leases_lost: int = 0
@@ -36,14 +37,14 @@ class Counters:
     checkpoints: int = 0
     shards_ended: int = 0
     outside_range: int = 0
-    """Records of aggregates that were written for another shard before a split, and there again."""
+    """Aggregated user records that ``filter_by_hash_range`` discarded."""
     gaps: int = 0
-    """Times that a checkpoint was older than what retention had left."""
+    """How often records may have expired from the stream before they were read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A key that ``STOP`` holds up."""
+    """A failing record that blocks its key while it is retried."""
 
     shard_id: str
     sequence_number: str
@@ -54,7 +55,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Undrained:
-    """A shard that was given up while handlers still ran: their records come again."""
+    """A shard that was released while handlers were running. Their records are delivered again."""
 
     shard_id: str
     running: int
@@ -62,35 +63,35 @@ class Undrained:
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """What ``Subscription.run`` returns once it was stopped."""
+    """The result of ``Subscription.run``: its totals and the shards that were not drained."""
 
     counters: Counters
     undrained: tuple[Undrained, ...]
 
     @property
     def is_clean(self) -> bool:
-        """Whether everything that had started was finished."""
+        """Whether every handler that had started also finished."""
         return not self.undrained
 
 
 @dataclass(frozen=True, slots=True)
 class ShardStats:
-    """One held shard. Ages and lags in milliseconds."""
+    """The statistics of one owned shard."""
 
     shard_id: str
     lag_ms: float
-    """How late the shard is: the age of its oldest unsettled record, or how far its reader is
+    """The age of the oldest unsettled record, or how far its reader is
     behind if that is more. It keeps growing while reads fail."""
     behind_ms: int
-    """``MillisBehindLatest`` of the last answer."""
+    """``MillisBehindLatest`` of the last response."""
     oldest_sequence_number: str | None
-    """Of the oldest unsettled record, with its key."""
+    """The sequence number of the oldest unsettled record. ``oldest_key`` is its partition key."""
     oldest_key: str | None
     unsettled: int
     """Records that arrived and that the checkpoint may not pass yet."""
     running: int
     waiting: int
-    """In the channel, not started."""
+    """Records that are queued for a handler."""
     checkpoint: str
     checkpoint_age_ms: float
     """How long ago the checkpoint was written; 0 while nothing has arrived after it."""
@@ -101,8 +102,18 @@ class ShardStats:
 
 
 @dataclass(frozen=True, slots=True)
+class ParkingStats:
+    """The parking lot of the whole application, as of this process's last scheduled redrive."""
+
+    parked_keys: int
+    resting_keys: int
+    """Keys that have failed for 24 hours and are now retried daily."""
+    oldest_age_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Stats:
-    """A subscription. ``counters`` are since the start of the run."""
+    """A snapshot of a running subscription, as ``Subscription.stats`` returns it."""
 
     counters: Counters
     shards: tuple[ShardStats, ...]
@@ -110,18 +121,20 @@ class Stats:
     keys_aside: int
     """Keys that wait for their next attempt."""
     held: tuple[Held, ...]
-    """Keys that ``STOP`` holds up, longest first."""
+    """Failing records that block their keys, oldest first."""
     stalled_ms: float = 0.0
-    """For how long shards cannot be taken, because the lease table does not answer in time."""
+    """How long the lease table has been unavailable, which prevents taking shards."""
+    parking: ParkingStats | None = None
+    """None without a parking lot, and before the first scheduled redrive."""
 
     @property
     def lag_ms(self) -> float:
-        """Of the latest shard, or for how long none can be taken if that is more; else 0."""
+        """The largest lag of any shard, or ``stalled_ms`` if that is larger."""
         return max((self.stalled_ms, *(shard.lag_ms for shard in self.shards)))
 
     @property
     def latest(self) -> ShardStats | None:
-        """The shard that is the latest, and in it the key."""
+        """The shard with the largest lag."""
         return max(self.shards, key=lambda shard: shard.lag_ms, default=None)
 
 
@@ -142,9 +155,10 @@ _COUNTERS = {
     "RecordsOutsideRange": "outside_range",
     "RecordsRedriven": "redriven",
 }
-"""Since the line before, for ``Sum``; the other metrics are of the moment, for ``Maximum``."""
+"""Published as the increase since the previous report. The other metrics are gauges."""
 _UNITS = {
     "BytesRead": "Bytes",
+    "OldestParkedKeyAge": "Seconds",
     "Lag": "Milliseconds",
     "MillisBehindLatest": "Milliseconds",
     "CheckpointAge": "Milliseconds",
@@ -153,45 +167,82 @@ _UNITS = {
 
 
 class StatsSink(Protocol):
-    """Takes what ``Subscription(report_to=…)`` gives it. Must return soon: it is called on the
-    event loop."""
+    """The interface of ``Subscription(report_to=...)``."""
 
     def take(self, stats: Stats, now_ms: float) -> None:
-        """``now_ms``: epoch milliseconds."""
+        """Receive a report at ``now_ms`` (epoch). This runs on the event loop: do not block."""
+
+
+class StatsInMemory:
+    """Keeps the latest reports, for a health check or a test in the same process.
+
+    Args:
+        most: The maximum number of reports to keep.
+
+    Example:
+        Pass ``report_to=sink`` to the subscription, and read ``sink.newest`` from any thread.
+    """
+
+    def __init__(self, most: int = 60) -> None:
+        self.taken: deque[tuple[float, Stats]] = deque(maxlen=check_integer("most", most, 0))
+        """Pairs of epoch milliseconds and statistics, oldest first."""
+
+    @property
+    def newest(self) -> Stats | None:
+        """The latest report, or None before the first one."""
+        return self.taken[-1][1] if self.taken else None
+
+    def take(self, stats: Stats, now_ms: float) -> None:
+        self.taken.append((now_ms, stats))
 
 
 class EmbeddedMetricStats:
-    """One line a report in CloudWatch's embedded metric format, on stdout by default: what a
-    container logs there becomes metrics without a call."""
+    """Writes each report as one log line in the CloudWatch embedded metric format.
+
+    Args:
+        stream: The value of the ``StreamName`` dimension.
+        application: The value of the ``Application`` dimension.
+        namespace: The CloudWatch namespace.
+        write: Receives each line, without a line ending. The default prints to standard output.
+        with_key: Whether to log the partition key of the most delayed record, as a property.
+
+    Raises:
+        SettingsError: A dimension or the namespace is empty or is not ASCII.
+
+    Example:
+        ``Subscription("orders", report_to=EmbeddedMetricStats("orders", "billing"))``
+    """
 
     def __init__(
         self,
         stream: str,
         application: str,
         *,
-        write: Callable[[str], None] = print_line,
+        namespace: str = NAMESPACE,
+        write: Callable[[str], None] | None = None,
         with_key: bool = False,
     ) -> None:
-        """``stream`` and ``application`` are the dimensions. ``with_key``: the lines also say
-        which key is the latest, as a property, never as a dimension. ``write`` gets a line
-        without its end."""
-        for name, value in (("stream", stream), ("application", application)):
-            if not value or not value.isascii():
-                raise SettingsError(f"{name}={value!r}: allowed is ASCII text, as a dimension")
+        names = {"stream": stream, "application": application, "namespace": namespace}
+        for name, value in names.items():
+            if not (isinstance(value, str) and value and value.isascii()):
+                raise invalid(name, "non-empty ASCII text", value)
+        self._namespace = namespace
         self._dimensions = {"StreamName": stream, "Application": application}
-        self._write = write
+        self._write = print_line if write is None else write
         self._with_key = with_key
         self._before = Counters()
 
     def take(self, stats: Stats, now_ms: float) -> None:
-        values, latest = self._since_before(stats.counters) | _of_the_moment(stats), stats.latest
-        place: dict[str, str | None] = {}
+        values, latest = self._since_before(stats.counters) | _gauges(stats), stats.latest
+        place: dict[str, Any] = {}
         if latest is not None:
             place["LatestShard"] = latest.shard_id
             place["OldestSequenceNumber"] = latest.oldest_sequence_number
             if self._with_key:
                 place["LatestKey"] = latest.oldest_key
-        self._write(embedded(self._dimensions, values, now_ms, _UNITS, **place))
+        self._write(
+            embedded(self._dimensions, values, now_ms, _UNITS, namespace=self._namespace, **place)
+        )
 
     def _since_before(self, counters: Counters) -> dict[str, float]:
         now, before = asdict(counters), asdict(self._before)
@@ -201,9 +252,9 @@ class EmbeddedMetricStats:
         return {metric: now[name] - before[name] for metric, name in _COUNTERS.items()}
 
 
-def _of_the_moment(stats: Stats) -> dict[str, float]:
+def _gauges(stats: Stats) -> dict[str, float]:
     shards = stats.shards
-    return {
+    gauges = {
         "Lag": round(stats.lag_ms, 1),
         "MillisBehindLatest": max((each.behind_ms for each in shards), default=0),
         "CheckpointAge": round(max((each.checkpoint_age_ms for each in shards), default=0.0), 1),
@@ -213,3 +264,8 @@ def _of_the_moment(stats: Stats) -> dict[str, float]:
         "KeysHeldUp": len(stats.held),
         "StalledShards": sum(each.stall_reason is not None for each in shards),
     }
+    if stats.parking is not None:
+        gauges["ParkedKeys"] = stats.parking.parked_keys
+        gauges["RestingKeys"] = stats.parking.resting_keys
+        gauges["OldestParkedKeyAge"] = stats.parking.oldest_age_s
+    return gauges

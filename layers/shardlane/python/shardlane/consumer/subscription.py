@@ -1,8 +1,4 @@
-"""The public face of the long-running consumer, and how the parts of a run are put together.
-
-A run: ``LeaseCoordinator`` takes leases; for each, a ``ShardConsumer`` reads the shard into the
-``Channel``, from where workers take records for the handler, and checkpoints what is settled.
-"""
+"""The public interface of the long-running consumer."""
 
 from __future__ import annotations
 
@@ -10,57 +6,60 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
-from typing import Any
 
-from shardlane.consumer.channel import Channel
+from shardlane.calls import Call
 from shardlane.consumer.config import Tuning
-from shardlane.consumer.control_plane import PatientCaller, identified
 from shardlane.consumer.errors import ConsumerError
-from shardlane.consumer.failures import Failures
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
 from shardlane.consumer.leases import LeaseStore, MemoryLeaseStore
-from shardlane.consumer.leases.coordinator import LeaseCoordinator
+from shardlane.consumer.plan import ONE_LOOP, WorkerPlan, by_key
 from shardlane.consumer.position import Position
-from shardlane.consumer.reader import Service
-from shardlane.consumer.shard_consumer import ShardConsumer
-from shardlane.consumer.shard_sync import ShardSync, StreamRecreated
+from shardlane.consumer.run import Run, Settings
+from shardlane.consumer.shard_sync import StreamRecreated
 from shardlane.consumer.source import Source
-from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
+from shardlane.consumer.stats import RunResult, Stats, StatsSink
 from shardlane.consumer.threads import loop_caller
-from shardlane.consumer.worker_pools import (
-    ONE_LOOP,
-    BatchHandler,
-    BatchWorker,
-    Handler,
-    TaskWorkers,
-    ThreadWorkers,
-    WorkerPlan,
-    WorkerPool,
-    batch_call,
-    in_batches,
-)
-from shardlane.errors import SettingsError
+from shardlane.consumer.worker_pools import BatchHandler, Handler
+from shardlane.order_key import KeyFunction
 from shardlane.parking.redrive import Redriven
 from shardlane.parking.stores import key_hash
 from shardlane.policy import FailurePolicy, OnFailure, Policies
-from shardlane.record import Record
-from shardlane.workers import is_async
+from shardlane.validation import check_callable, check_integer, check_number, invalid
 
 _log = logging.getLogger(__name__)
 
-_STALLED_S = 10.0
-"""Without a lease table that works: nothing is read then, and that counts as lag."""
-
-
-MOST_BATCH = 10_000
-MakePool = Callable[[Channel, Failures], WorkerPool]
+MAX_BATCH_SIZE = 10_000
 
 
 class Subscription:
-    """Delivers the records of a stream to a handler, at least once, in the order of each key.
+    """Delivers the records of a stream to a handler, at least once and in order for each key.
 
-    One run at a time. Subscriptions of one stream with the same leases share its shards.
+    Subscriptions that use the same lease table divide the stream's shards among themselves.
+
+    Args:
+        stream: The name or ARN of the stream.
+        source: Polling or enhanced fan-out. The default polls every 200 ms.
+        leases: Where leases and checkpoints are stored. The default keeps them in memory.
+        start: The position of shards that have no lease yet. The default is the latest record.
+        on_failure: A failure policy, or a mapping from exception classes to policies. The default
+            is ``FailurePolicy.stop()``.
+        key: A fast, deterministic function that returns a record's order key. Records are ordered
+            and parked together only if they share both this key and the partition key.
+        error_messages: Set to False to omit exception messages from logs and parked records.
+        filter_by_hash_range: Set to True to discard aggregated user records whose hash key belongs
+            to another shard, as the KCL does. This loses records unless every producer is the KPL.
+        kinesis: The Kinesis client, which the caller closes. The default uses boto3's settings.
+        report_to: Receives the statistics every minute and at the end of a run.
+        tuning: Lease timings and memory limits.
+
+    Raises:
+        SettingsError: An argument is invalid. The constructor makes no request.
+
+    Example:
+        ```python
+        subscription = Subscription("orders", leases=DynamoDBLeaseStore("orders-leases"))
+        asyncio.run(subscription.run(handle, workers(8, by_key)))
+        ```
     """
 
     def __init__(
@@ -71,115 +70,156 @@ class Subscription:
         leases: LeaseStore | None = None,
         start: Position | None = None,
         on_failure: OnFailure | None = None,
+        key: KeyFunction | None = None,
+        error_messages: bool = True,
+        filter_by_hash_range: bool = False,
         kinesis: KinesisPort | None = None,
         report_to: StatsSink | None = None,
         tuning: Tuning | None = None,
     ) -> None:
-        """``stream``: name or ARN. ``source``: default polling every 200 ms. ``leases``: default
-        in memory. ``start``: where shards start that have no lease yet; default latest.
-        ``on_failure``: default ``FailurePolicy.stop()``. ``kinesis``: the port to the service,
-        which the caller closes; default boto3 as the environment configures it. ``report_to``:
-        gets the stats every minute (see ``Tuning``), and once more at the end.
-
-        Raises ``SettingsError`` before anything is sent.
-        """
-        if not stream:
-            raise SettingsError("a subscription needs the name or the ARN of a stream")
+        if not stream or not isinstance(stream, str):
+            raise invalid("stream", "the name or the ARN of a stream", stream)
+        if not isinstance(filter_by_hash_range, bool):
+            raise invalid("filter_by_hash_range", "True or False", filter_by_hash_range)
+        for name, value, attribute, expected in (
+            ("source", source, "reader", "Source.polling() or Source.fan_out(name)"),
+            ("leases", leases, "open", "a lease store, such as DynamoDBLeaseStore(table)"),
+            ("start", start, "checkpoint_for", "a Position, such as Position.horizon()"),
+            ("kinesis", kinesis, "call", "a Boto3Kinesis"),
+            ("report_to", report_to, "take", "an object with a take(stats, now_ms) method"),
+            ("tuning", tuning, "timings", "a Tuning"),
+        ):
+            if value is not None and not hasattr(value, attribute):
+                raise invalid(name, expected, value)
         self.stream = stream
         self.source = source if source is not None else Source.polling()
         self.leases = leases if leases is not None else MemoryLeaseStore()
         self.start = start if start is not None else Position.latest()
-        self.policies = Policies(on_failure if on_failure is not None else FailurePolicy.stop())
+        self.policies = Policies(
+            on_failure if on_failure is not None else FailurePolicy.stop(),
+            error_messages=error_messages,
+        )
         self.tuning = tuning if tuning is not None else Tuning()
         self.report_to = report_to
+        self._key = None if key is None else check_callable("key", key)
+        self._filter_by_hash_range = filter_by_hash_range
         self._kinesis = kinesis
-        self._run: _Run | None = None
+        self._run: Run | None = None
         self._stop: asyncio.Event | None = None
-        self._stop_from_anywhere: Callable[[], None] = _nobody
+        self._stop_from_anywhere: Callable[[], None] = _do_nothing
         self._has_run = False
         self._stopped_early = False
-        """Before its first run began: a task made for ``run`` begins later, and a signal may come
-        at any time."""
+        """Whether ``stop`` was called before the first run, as a signal handler might."""
 
     async def run(self, handler: Handler, plan: WorkerPlan = ONE_LOOP) -> RunResult:
-        """Calls ``handler(record)`` for every record until ``stop`` is called.
+        """Call ``handler(record)`` for every record until ``stop`` is called.
 
-        Without a plan one record at a time, in arrival order; ``workers(8)`` up to eight at once
-        without order, ``workers(8, by_key)`` with the order of keys. A plain handler runs in
-        threads, an async one on the event loop.
+        Args:
+            handler: A synchronous function, which runs in worker threads, or an async function,
+                which runs on the event loop. Both see the caller's context variables.
+            plan: The result of ``workers``. The default handles one record at a time.
+
+        Raises:
+            SettingsError: An argument is invalid.
+            ConsumerError: The subscription is already running, or a permanent error occurred, such
+                as a missing stream or denied access.
+            ParkingError: The parking table is missing, or access to it is denied.
         """
-        call = plan.checked(handler)
-
-        async def call_here(record: Record) -> Any:
-            return call(record)
-
-        def pool(channel: Channel, failures: Failures) -> WorkerPool:
-            if is_async(handler):
-                return TaskWorkers(channel, failures, call, plan.count)
-            if self.tuning.environment.has_threads:
-                return ThreadWorkers(channel, failures, call, plan.count)
-            return TaskWorkers(channel, failures, call_here, plan.count)
-
-        return await self._runs(plan, pool)
+        if not isinstance(plan, WorkerPlan):
+            raise invalid("plan", "workers(count) or workers(count, by_key)", plan)
+        if self._key is not None:
+            if plan.key not in (None, by_key):
+                raise invalid("workers(key)", "by_key when the subscription has key=", plan.key)
+            plan = replace(plan, key=by_key)
+        return await self._runs(plan, handler)
 
     async def run_batches(
         self, handler: BatchHandler, *, size: int = 100, wait_ms: float = 50
     ) -> RunResult:
-        """Calls ``handler(records)`` with up to ``size`` records, or with what has arrived
-        ``wait_ms`` after the first of them, one batch at a time, until ``stop`` is called."""
-        if isinstance(size, bool) or not isinstance(size, int) or not 1 <= size <= MOST_BATCH:
-            raise SettingsError(f"size={size!r}: allowed are 1 to {MOST_BATCH}")
-        if wait_ms < 0:
-            raise SettingsError(f"wait_ms={wait_ms!r}: allowed is 0 or more milliseconds")
-        call = batch_call(handler, threads=self.tuning.environment.has_threads)
+        """Call ``handler(records)`` with one batch at a time until ``stop`` is called.
 
-        def pool(channel: Channel, failures: Failures) -> WorkerPool:
-            return BatchWorker(channel, failures, call, size, wait_ms / 1000)
+        A batch that fails is split until the failing record is found. Errors are those of ``run``.
 
-        return await self._runs(in_batches(size), pool)
+        Args:
+            handler: A synchronous or async function that takes a list of records in arrival order.
+            size: The maximum number of records in a batch, from 1 to 10,000.
+            wait_ms: How long a batch waits for more records after its first one.
+        """
+        check_integer("size", size, 1, MAX_BATCH_SIZE)
+        check_number("wait_ms", wait_ms, allow_infinity=True)
+        return await self._runs(WorkerPlan(size, batches=True, wait_s=wait_ms / 1000), handler)
 
     def stop(self) -> None:
-        """Ends the run: reading stops, what has started is finished, leases are given up. Before
-        the first run it makes that one end as soon as it begins. May be called from any thread and
-        from a signal handler; again, it does nothing."""
+        """Stop reading, finish the records that have started, and release the leases.
+
+        You can call it repeatedly, from any thread or from a signal handler. If you call it before
+        the first run, that run returns immediately.
+        """
         self._stopped_early = self._stopped_early or not self._has_run
         self._stop_from_anywhere()
 
     async def seek(self, position: Position) -> tuple[str, ...]:
-        """Moves the shards that this process holds to another position, and returns which.
+        """Move the shards that this process owns to another position, and return their IDs.
 
-        What was read before is discarded, and what still runs of it moves no checkpoint. Shards
-        that other processes hold, and parents that are finished, stay as they are.
+        Records that were already read are discarded, and running handlers no longer move a
+        checkpoint. Finished shards and the shards of other processes are not changed.
+
+        Raises:
+            ConsumerError: The subscription is not running.
         """
-        if self._run is None:
-            raise ConsumerError("seek moves a running subscription: call run first")
-        return await self._run.seek(position)
+        return await self._running("seek").seek(position)
 
-    async def redrive(self, keys: Collection[str] | None = None) -> dict[str, Redriven]:
-        """Tries parked records again now: of these partition keys, or of all that are due.
-        (Those are tried by themselves, too, once a minute.) Returns what came of each key, by its
-        hash (``shardlane.parking.stores.key_hash``).
+    async def redrive(
+        self, keys: Collection[str] | None = None, *, timeout_s: float | None = None
+    ) -> dict[str, Redriven]:
+        """Retry parked records now. Keys that are due are also retried automatically.
 
-        Raises ``ConsumerError`` if nothing runs or nothing is parked, ``StoreUnavailable`` if the
-        lot does not answer.
+        Args:
+            keys: The order keys to retry. The default is all keys that are due.
+            timeout_s: The time limit of one handler call. An async handler is cancelled then, and
+                its record stays parked. A synchronous handler sees ``record.lease_lost``.
+
+        Returns:
+            The result for each key, indexed by ``shardlane.parking.stores.key_hash(key)``.
+
+        Raises:
+            ConsumerError: The subscription is not running, or its policy has no parking lot.
+            StoreUnavailable: The parking table did not respond.
         """
-        if self._run is None:
-            raise ConsumerError("redrive hands records to a running handler: call run first")
-        if self.policies.lot is None:
+        if isinstance(keys, str):
+            raise invalid("keys", "a list of keys", keys)
+        if timeout_s is not None:
+            check_number("timeout_s", timeout_s, exclusive=True)
+        parking = self._running("redrive").parking
+        if parking is None:
             raise ConsumerError("there is nothing to redrive: on_failure does not park")
-        return await self._run.failures.redrive(None if keys is None else [*map(key_hash, keys)])
+        hashes = None if keys is None else [*map(key_hash, keys)]
+        return await parking.redriver.redrive(hashes, timeout_s=timeout_s)
 
     def stats(self) -> Stats:
-        """How it is doing now. Raises ``ConsumerError`` if it does not run."""
+        """Return the current statistics. Raises ``ConsumerError`` unless it is running."""
+        return self._running("stats").stats()
+
+    def _running(self, method: str) -> Run:
         if self._run is None:
-            raise ConsumerError("there are no stats: the subscription does not run")
-        return self._run.stats()
+            raise ConsumerError(f"{method}() requires a running subscription: call run first")
+        return self._run
 
-    # --- inside -----------------------------------------------------------------------------
-
-    async def _runs(self, plan: WorkerPlan, make_pool: MakePool) -> RunResult:
+    async def _runs(self, plan: WorkerPlan, handler: Call) -> RunResult:
+        check_callable("handler", handler)
         if self._stop is not None:
-            raise ConsumerError("the subscription runs already: make another one")
+            raise ConsumerError("the subscription is already running: create a second one")
+        settings = Settings(
+            stream=self.stream,
+            source=self.source,
+            leases=self.leases,
+            start=self.start,
+            policies=self.policies,
+            key=self._key,
+            filter_by_hash_range=self._filter_by_hash_range,
+            report_to=self.report_to,
+            tuning=self.tuning,
+        )
         kinesis = self._kinesis if self._kinesis is not None else Boto3Kinesis()
         self._stop = asyncio.Event()
         self._stop_from_anywhere = loop_caller(asyncio.get_running_loop())(self._stop.set)
@@ -189,184 +229,22 @@ class Subscription:
             self._stop.set()
         if not self.leases.is_shared:
             _log.warning(
-                "leases are kept in memory: every process reads every shard, and after a restart "
-                "the shards start as if for the first time"
+                "leases are kept in memory: every process reads every shard, and checkpoints "
+                "are lost when the process ends"
             )
         try:
             while True:
-                self._run = _Run(self, kinesis, plan, make_pool)
+                self._run = Run(settings, kinesis, plan, handler)
                 try:
                     return await self._run.run(self._stop)
                 except StreamRecreated as recreated:
                     _log.error("%s; starting on the new stream", recreated)
         finally:
             self._stop = self._run = None
-            self._stop_from_anywhere = _nobody
+            self._stop_from_anywhere = _do_nothing
             if self._kinesis is None:
                 await kinesis.close()
 
 
-def _nobody() -> None:
-    """Nothing runs."""
-
-
-class _Run:
-    """One run of a subscription. Nothing is asked of the service before ``run``."""
-
-    def __init__(
-        self, asked: Subscription, kinesis: KinesisPort, plan: WorkerPlan, make_pool: MakePool
-    ) -> None:
-        self._asked = asked
-        self._kinesis = kinesis
-        self._timings = asked.tuning.timings
-        self._environment = environment = asked.tuning.environment
-        self._clock_s = asyncio.get_running_loop().time
-        self._began_s = self._clock_s()
-        self._me = environment.owner()
-        self.counters = Counters()
-        self._channel = plan.channel(asked.tuning.bounds, self._clock_s)
-        self.failures = Failures(
-            self._channel, asked.policies, self.counters, self._clock_s, environment
-        )
-        self._workers = make_pool(self._channel, self.failures)
-        self._sync: ShardSync
-        self._coordinator: LeaseCoordinator | None = None
-
-    async def run(self, stop: asyncio.Event) -> RunResult:
-        """Consumes until ``stop`` is set; then finishes what has started and gives the leases up.
-
-        Raises what no waiting will cure, after the same winding up.
-        """
-        preparing = asyncio.create_task(self._prepare())
-        stopping = asyncio.create_task(stop.wait())
-        reporting = asyncio.create_task(self._report())
-        try:
-            await asyncio.wait([preparing, stopping], return_when=asyncio.FIRST_COMPLETED)
-            if preparing.done() and not stop.is_set():
-                self._coordinator = preparing.result()
-                await self._consume(self._coordinator, stopping)
-            return self._result()
-        finally:
-            await _cancelled(preparing, stopping, reporting)
-            self._tell()
-            self.failures.close()
-
-    async def _prepare(self) -> LeaseCoordinator:
-        """Everything that needs an answer before the first lease can be taken."""
-        asked, timings, random = self._asked, self._timings, self._environment.random
-        caller = PatientCaller(self._kinesis, random)
-        stream = await identified(caller, asked.stream)
-        read = await asked.source.reader(
-            Service(self._kinesis, stream.arn, random),
-            caller,
-            fresh_s=timings.renewal_s,
-            alone=not asked.leases.is_shared,
-        )
-        table = await asked.leases.open(stream, timings.answer_s)
-        self.failures.owner_check = lambda shard_id: table.owner_check(shard_id, self._me)
-        self._sync = ShardSync(
-            stream=stream, start=asked.start, caller=caller, table=table, timings=timings
-        )
-        consumer_of = partial(
-            ShardConsumer,
-            sync=self._sync,
-            channel=self._channel,
-            read_shard=read,
-            learn_parked_keys=self.failures.learn,
-            abandon=self._workers.abandon,
-            counters=self.counters,
-            random=random,
-        )
-        return LeaseCoordinator(
-            me=self._me,
-            sync=self._sync,
-            consumer_of=consumer_of,
-            counters=self.counters,
-            random=random,
-        )
-
-    async def _consume(self, coordinator: LeaseCoordinator, stopping: asyncio.Task[Any]) -> None:
-        self._workers.start()
-        syncing = asyncio.create_task(self._sync.run())
-        workers_failing = asyncio.create_task(self._workers.failed())
-        work = (
-            asyncio.create_task(coordinator.run()),
-            syncing,
-            asyncio.create_task(coordinator.failed()),
-            workers_failing,
-            asyncio.create_task(self.failures.redrive_for_ever()),
-        )
-        try:
-            await asyncio.wait([*work, stopping], return_when=asyncio.FIRST_COMPLETED)
-            await _cancelled(syncing)
-            if not workers_failing.done():  # without them nothing that has started can finish
-                await asyncio.gather(
-                    coordinator.stop(), self.failures.stop_redriving(self._timings.drain_s)
-                )
-            for task in work:
-                if task.done() and not task.cancelled():
-                    task.result()
-        finally:
-            await _cancelled(*work)
-            await self._workers.stop()
-            await coordinator.abort()
-
-    async def seek(self, position: Position) -> tuple[str, ...]:
-        """Moves the held shards that the position is about; returns those that were moved."""
-        start_ms = position.start_ms(self._kinesis.service_ms())
-        held = {} if self._coordinator is None else self._coordinator.shards
-        asked = [held[x] for x in held if position.shard_id in (None, x)]
-        moved = await asyncio.gather(
-            *(shard.seek(position.checkpoint_for(shard.shard_id), start_ms) for shard in asked)
-        )
-        return tuple(shard.shard_id for shard, done in zip(asked, moved, strict=True) if done)
-
-    # --- how it is doing --------------------------------------------------------------------
-
-    def stats(self) -> Stats:
-        now_s, wall_ms = self._clock_s(), self._environment.wall_ms()
-        patience_s, coordinator = self._asked.source.patience_s, self._coordinator
-        shards = () if coordinator is None else tuple(coordinator.shards.values())
-        stalled_s = now_s - (self._began_s if coordinator is None else coordinator.worked_s)
-        return Stats(
-            counters=self._counted(),
-            shards=tuple(
-                shard.stats(now_s, wall_ms, patience_s)
-                for shard in sorted(shards, key=lambda shard: shard.shard_id)
-            ),
-            channel_depth=self._channel.waiting,
-            keys_aside=self._channel.keys_aside,
-            held=tuple(self.failures.held),
-            stalled_ms=stalled_s * 1000 if stalled_s > _STALLED_S else 0.0,
-        )
-
-    def _counted(self) -> Counters:
-        channel = self._channel
-        channel.settle()  # what workers have noted without the lock
-        return replace(self.counters, handled=channel.handled, outside_range=channel.outside_range)
-
-    def _result(self) -> RunResult:
-        undrained = () if self._coordinator is None else tuple(self._coordinator.undrained)
-        for each in undrained:
-            _log.warning("%s: given up with %d handlers running", each.shard_id, each.running)
-        return RunResult(self._counted(), undrained)
-
-    async def _report(self) -> None:
-        while True:
-            await asyncio.sleep(self._asked.tuning.report_s)
-            self._tell()
-
-    def _tell(self) -> None:
-        if self._asked.report_to is None:
-            return
-        try:
-            self._asked.report_to.take(self.stats(), self._environment.wall_ms())
-        except Exception as error:  # somebody else's code, and no reason to stop consuming
-            _log.warning("the stats could not be reported: %r", error)
-
-
-async def _cancelled(*tasks: asyncio.Task[Any]) -> None:
-    """Cancels them and waits until they have ended."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+def _do_nothing() -> None:
+    """There is no run to stop."""

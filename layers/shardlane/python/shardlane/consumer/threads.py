@@ -9,6 +9,8 @@ import threading
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
+from shardlane.calls import failure
+
 
 class Signal:
     """For one waiter, on the event loop's thread. What is set between two waits is not lost."""
@@ -121,6 +123,22 @@ def _tell(future: asyncio.Future[Any], result: Any, error: BaseException | None)
         future.set_result(result)
     else:
         future.set_exception(error)
+
+
+def contained(error: BaseException) -> Exception:
+    """Turn anything that user code raised into the failure of one record.
+
+    Only an exception from a signal handler is raised again, because it is meant for the process.
+    Python runs signal handlers on the main thread.
+    """
+    on_main_thread = threading.current_thread() is threading.main_thread()
+    if isinstance(error, Exception | SystemExit) or (
+        on_main_thread and isinstance(error, KeyboardInterrupt)
+    ):
+        return failure(error)
+    wrapped = RuntimeError(f"the handler raised {type(error).__name__}")
+    wrapped.__cause__ = error
+    return wrapped
 
 
 def loop_caller(

@@ -1,0 +1,88 @@
+"""Knows which keys are parked, in bounded memory.
+
+Only a shard's owner parks its keys. A worker that reads the table after it takes a lease can
+therefore rely on "not parked" until it parks the key itself. "Parked" may be stale, because any
+process can redrive a key; the next attempt to park a record behind it detects that.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+PAGE_KEYS = 1_000
+"""With more parked keys than this, a worker looks up the keys that it receives."""
+MAX_CACHED_KEYS = 10_000
+
+
+class ParkedKeyCache:
+    """Thread-safe. The caller runs at most one ``reading`` at a time."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._known: dict[str, bool] = {}
+        self._default: bool | None = False
+        """The status of other keys: False while all parked keys are cached, otherwise unknown."""
+        self._added_during_read: set[str] | None = None
+
+    def status(self, key: str) -> bool | None:
+        """Return whether the key may be parked, or None if it must be looked up."""
+        with self._lock:
+            return self._known.get(key, self._default)
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether any key may be parked."""
+        with self._lock:
+            return bool(self._known) or self._default is None
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str) and self.status(key) is True
+
+    def __len__(self) -> int:
+        with self._lock:
+            return sum(self._known.values())
+
+    def add(self, key: str) -> None:
+        with self._lock:
+            self._make_room(1)
+            self._known[key] = True
+            if self._added_during_read is not None:
+                self._added_during_read.add(key)
+
+    def discard(self, key: str) -> None:
+        with self._lock:
+            self._known.pop(key, None)
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Enclose a table read and its ``replace`` or ``update``.
+
+        The response may miss keys that are parked while the request is in flight. Those keys stay
+        parked in the cache.
+        """
+        with self._lock:
+            self._added_during_read = set()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._added_during_read = None
+
+    def replace(self, parked: Collection[str], *, truncated: bool) -> None:
+        """Start again from the first page of parked keys."""
+        with self._lock:
+            self._known = dict.fromkeys((*parked, *(self._added_during_read or ())), True)
+            self._default = None if truncated else False
+
+    def update(self, requested: Collection[str], parked: Collection[str]) -> None:
+        """Store the result of looking up the ``requested`` keys."""
+        with self._lock:
+            self._make_room(len(requested))
+            added = self._added_during_read or ()
+            self._known.update((key, key in parked or key in added) for key in requested)
+
+    def _make_room(self, keys: int) -> None:
+        if len(self._known) + keys > MAX_CACHED_KEYS:
+            self._known, self._default = {}, None

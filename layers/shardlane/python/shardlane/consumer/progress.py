@@ -1,0 +1,195 @@
+"""Tracks how far the records of one shard are settled.
+
+Everything in this module is changed only under the channel's lock.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Literal, final
+
+from shardlane.consumer.config import Bounds
+from shardlane.record import own_key
+
+ServiceRecord = Mapping[str, Any]
+"""An element of ``Records`` as Kinesis returns it, with its arrival time in epoch seconds."""
+
+State = Literal["waiting", "running", "backing off", "settled", "abandoned"]
+"""An abandoned record will not be settled by this process, so the watermark never passes it."""
+
+
+@final
+class Delivery:
+    """The scheduler's entry for one user record. User code gets a ``HeldRecord`` instead."""
+
+    __slots__ = (
+        *("shard", "raw", "sub", "size_bytes", "state"),
+        *("key", "lane", "custom_key", "key_error"),
+        *("failures", "first_error", "parked"),
+    )
+
+    def __init__(self, shard: ShardProgress, raw: ServiceRecord, sub: int = 0) -> None:
+        self.shard = shard
+        self.raw = raw
+        self.sub = sub
+        self.size_bytes = len(raw["Data"])
+        self.state: State = "waiting"
+        self.key: str | None = raw.get("PartitionKey")
+        """Records with the same key run in order, one at a time. None has no order."""
+        self.lane = 0
+        self.custom_key: str | None = None
+        """The order key, if the subscription has a key function."""
+        self.key_error: Exception | None = None
+        """What a key function raised. The record fails with it, without a handler call."""
+        self.failures = 0
+        self.first_error: Exception | None = None
+        self.parked = False
+        """Whether it was already parked, in one transaction with an earlier record of its key."""
+
+    @property
+    def sequence_number(self) -> str:
+        return str(self.raw["SequenceNumber"])
+
+    @property
+    def partition_key(self) -> str | None:
+        return self.raw.get("PartitionKey")
+
+    @property
+    def arrival_ms(self) -> int:
+        return round(float(self.raw["ApproximateArrivalTimestamp"]) * 1000)
+
+    @property
+    def place(self) -> tuple[str, int]:
+        return self.sequence_number, self.sub
+
+    @property
+    def order_key(self) -> str:
+        """The key under which the record is parked if it fails."""
+        key: str | None = self.custom_key or self.raw.get("PartitionKey")
+        return own_key(*self.place) if key is None else key
+
+    def __str__(self) -> str:
+        """The record's position for log lines, without its key or payload."""
+        sub = f".{self.sub}" if self.sub else ""
+        return f"{self.shard.shard_id}: record {self.sequence_number}{sub}"
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class ShardProgress:
+    """The state of a shard for as long as its lease is held, or until the next seek."""
+
+    stream: str
+    shard_id: str
+    fence: int = 0
+    skip_through: tuple[int, int] | None = None
+    """The checkpoint at which the reader started. Records up to it are read again and skipped."""
+    hash_range: tuple[int, int] | None = None
+    deadline_s: float = inf
+    """The monotonic time from which no handler starts, because the lease may have expired."""
+    notify: Callable[[], None] = lambda: None
+    """Wakes the shard's reader and lease writer. It must not call the channel."""
+    is_redrive: bool = False
+    """Whether the records come from the parking lot, in which case there is no lease."""
+
+    backlog: deque[ServiceRecord | Delivery] = field(default_factory=deque)
+    """Read but not admitted. A plain record becomes a ``Delivery`` only on admission, because
+    thousands of them would keep the garbage collector busy."""
+    arrived: deque[Delivery] = field(default_factory=deque)
+    """Admitted records that the watermark has not passed, in stream order."""
+    displaced: deque[Delivery] = field(default_factory=deque)
+    """Admitted records that left their lanes to make room for another shard."""
+    waiting: int = 0
+    """Records in the lanes that have not started."""
+    unsettled_bytes: int = 0
+    """The payload size of ``arrived``."""
+    paused: bool = False
+    """Nothing is admitted, because the next record's key cannot be determined yet."""
+    ended: bool = False
+    """The reader has offered the shard's last record."""
+    halted: bool = False
+    """Nothing more is read. Only the records in ``to_finish`` still start."""
+    closed: bool = False
+    """Nothing starts, and running handlers no longer move the watermark."""
+    lost: bool = False
+    """Closed because another process may own the lease."""
+    watched: bool = False
+    """Whether ``notify`` is due when the watermark moves or a halted shard settles a record."""
+    _mark_number: str | None = None
+    _mark_sub: int = 0
+
+    @property
+    def mark(self) -> tuple[str, int] | None:
+        """The watermark: every record up to and including this position is settled."""
+        return None if self._mark_number is None else (self._mark_number, self._mark_sub)
+
+    @property
+    def unsettled(self) -> int:
+        return len(self.arrived)
+
+    @property
+    def oldest(self) -> Delivery | None:
+        """The first unsettled record. Statistics may read this without the lock."""
+        try:
+            return self.arrived[0]
+        except IndexError:
+            return None
+
+    @property
+    def running(self) -> int:
+        """The number of running handlers. Statistics may read this without the lock."""
+        return sum(each.state == "running" for each in self.arrived.copy())
+
+    def is_full(self, bounds: Bounds) -> bool:
+        return (
+            len(self.arrived) >= bounds.unsettled_records
+            or self.unsettled_bytes >= bounds.unsettled_bytes
+        )
+
+    def settle(self, delivery: Delivery) -> None:
+        """Settle a record and move the watermark up to the first unsettled one."""
+        delivery.state = "settled"
+        if self.closed:
+            self.arrived.remove(delivery)
+            self.unsettled_bytes -= delivery.size_bytes
+            self.wake()
+            return
+        arrived, passed = self.arrived, None
+        while arrived and arrived[0].state == "settled":
+            passed = arrived.popleft()
+            self.unsettled_bytes -= passed.size_bytes
+        if passed is not None:
+            self._mark_number, self._mark_sub = passed.raw["SequenceNumber"], passed.sub
+        if self.watched and (passed is not None or self.halted):
+            self.wake()
+
+    def wake(self) -> None:
+        self.watched = False
+        self.notify()
+
+    def to_finish(self) -> set[Delivery]:
+        """Return the records that a halted shard still runs.
+
+        These are the records up to the last one that has started, which the next owner would
+        otherwise repeat. The watermark cannot pass a failed record, so nothing after one counts.
+        """
+        found: set[Delivery] = set()
+        before: list[Delivery] = []
+        for each in () if self.closed else self.arrived:
+            if each.state in ("abandoned", "backing off"):
+                break
+            before.append(each)
+            if each.state != "waiting":
+                found.update(before)
+                before.clear()
+        return found
+
+    def forget_abandoned(self) -> None:
+        """Free the records of a halted shard that can no longer affect its watermark."""
+        if self.closed:
+            self.arrived = deque(each for each in self.arrived if each.state == "running")
+            self.unsettled_bytes = sum(each.size_bytes for each in self.arrived)
+        while self.arrived and self.arrived[-1].state == "abandoned":
+            self.unsettled_bytes -= self.arrived.pop().size_bytes

@@ -1,0 +1,225 @@
+"""Passes parked records to the worker's handler, through the same lanes as all other records."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby, takewhile
+from math import inf
+
+from shardlane.consumer.channel import Channel
+from shardlane.consumer.errors import ConsumerError
+from shardlane.consumer.lot_client import LotClient
+from shardlane.consumer.plan import WorkerPlan
+from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.stats import Counters, ParkingStats
+from shardlane.consumer.threads import Signal, loop_caller
+from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.parking.redrive import Redrive, Redriven
+from shardlane.policy import Policies
+from shardlane.record import Record
+
+_log = logging.getLogger(__name__)
+
+INTERVAL_S = 60.0
+BUDGET_S = 50.0
+"""The time that one scheduled run divides between the keys that are due."""
+HOLD_S = 300.0
+"""How long other processes must leave a key alone. It exceeds the duration of a handler call."""
+_MAX_PAUSE_S = 10.0
+
+_Results = dict[int, Exception | None]
+
+
+@dataclass(eq=False, kw_only=True)
+class Redriver:
+    """Drives one ``Redrive`` at a time from the event loop."""
+
+    client: LotClient
+    channel: Channel
+    policies: Policies
+    plan: WorkerPlan
+    counters: Counters
+    assign_keys: Callable[[Delivery], None]
+    cancel_handlers: Callable[[ShardProgress], None]
+
+    def __post_init__(self) -> None:
+        self.stats: ParkingStats | None = None
+        self._loop = asyncio.get_running_loop()
+        self._lock = asyncio.Lock()
+        self._run: Redrive | None = None
+        self._timeout_s: float | None = None
+        self._errors: dict[ShardProgress, dict[Delivery, Exception]] = {}
+        """For each group of records in the channel, the errors of their handlers."""
+        self._wakeup = Signal()
+        self._stopping = self._closed = False
+
+    def is_finishing(self, key: str) -> bool:
+        """Return whether the last parked records of a key are being handled."""
+        return self._run is not None and key in self._run.finishing
+
+    async def run_on_schedule(self) -> None:
+        """Redrive the keys that are due once a minute, and continuously while a backlog drains."""
+        next_s = self._loop.time() + INTERVAL_S
+        while not await self._wakeup.wait(next_s):
+            began_s, before = self._loop.time(), self.counters.redriven
+            try:
+                await self.redrive(None, budget_s=BUDGET_S)
+                if self.client.keys.needs_checks:
+                    await self.client.refresh()  # Forget the keys that any process has lifted.
+            except ParkingError as error:
+                _log.warning("The redrive failed and runs again in a minute: %s", error)
+            draining = self.counters.redriven > before and self._loop.time() > began_s + 1
+            next_s = began_s + (0 if draining else INTERVAL_S)
+
+    async def redrive(
+        self,
+        hashes: Collection[str] | None,
+        *,
+        budget_s: float = inf,
+        timeout_s: float | None = None,
+    ) -> dict[str, Redriven]:
+        """Redrive the keys with these hashes, or all keys that are due."""
+        client, metrics = self.client, dict[str, float]()
+        await client.open()
+        async with self._lock:
+            self._timeout_s = timeout_s
+            self._run = run = Redrive(
+                client.lot,
+                self.policies,
+                clock=client.clock,
+                draw=client.draw,
+                hold_ms=1000 * self._hold_s,
+                keys=hashes,
+                budget_s=budget_s,
+                should_continue=lambda: not self._stopping,
+                until_s=None,
+                workers=self.plan.count,
+                logger=_log,
+                publish=metrics.update,
+            )
+            try:
+                while records := await client.call(run.claim):
+                    await client.call(run.commit, await self._handle_claim(run, records))
+                await client.call(run.close)
+            finally:
+                self._run = None
+        if run.error:
+            raise StoreUnavailable(run.error)
+        if hashes is None and not self._stopping:
+            self.stats = ParkingStats(
+                parked_keys=int(metrics.get("ParkedKeys", 0)),
+                resting_keys=int(metrics.get("RestingKeys", 0)),
+                oldest_age_s=metrics.get("OldestParkedKeyAge", 0.0),
+            )
+        return run.redriven
+
+    def fail(self, delivery: Delivery, error: Exception) -> None:
+        """Note the failure of a redriven record. No later record of its key starts."""
+        if delivery.shard in self._errors:
+            self._errors[delivery.shard][delivery] = error
+        self.channel.release(delivery)
+
+    async def stop(self, within_s: float) -> None:
+        """Start no more records, and wait for the running ones."""
+        self._stopping = True
+        self._wakeup.set()
+        try:
+            async with asyncio.timeout(within_s), self._lock:
+                pass
+        except TimeoutError:
+            _log.warning("A redriven record is still running. Its key waits until its hold expires")
+
+    def close(self) -> None:
+        self._stopping = self._closed = True
+        for shard in self._errors:
+            self.channel.close(shard, lost=True)
+
+    @property
+    def _hold_s(self) -> float:
+        return HOLD_S if self._timeout_s is None else 2 * self._timeout_s
+
+    async def _handle_claim(self, run: Redrive, records: Sequence[Record]) -> _Results:
+        """Handle different keys concurrently, and each key's records in order."""
+        results: _Results = {}
+        by_key = groupby(range(len(records)), lambda index: records[index].order_key)
+        pages = [list(indexes) for _, indexes in by_key]
+        remaining = iter(pages)
+
+        async def work() -> None:
+            for page in remaining:
+                for indexes in self._groups(records, page):
+                    if indexes[0] and not run.may_start():
+                        return
+                    outcomes = await self._handle([records[index] for index in indexes])
+                    results.update(zip(indexes, outcomes, strict=False))
+                    if sum(each is None for each in outcomes) < len(indexes):
+                        break
+
+        await asyncio.gather(*(work() for _ in pages[: self.plan.count]))
+        if self._closed:
+            raise ConsumerError("the subscription ended before the redrive finished")
+        return results
+
+    def _groups(self, records: Sequence[Record], page: list[int]) -> Iterator[list[int]]:
+        """Split one key's records into the groups that enter the channel together."""
+        size = self.plan.count if self.plan.batches else 1
+        for _, of_shard in groupby(page, lambda index: records[index].shard_id):
+            indexes = list(of_shard)
+            yield from (indexes[at : at + size] for at in range(0, len(indexes), size))
+
+    async def _handle(self, records: Sequence[Record]) -> list[Exception | None]:
+        """Return the records' outcomes, up to the first one that failed or did not start."""
+        began_s, changed = self._loop.time(), Signal()
+        shard = ShardProgress(
+            stream=records[0].stream,
+            shard_id=records[0].shard_id,
+            deadline_s=began_s + self._hold_s / 2,
+            notify=loop_caller(self._loop)(changed.set),
+            is_redrive=True,
+        )
+        deliveries = [_delivery(shard, each) for each in records]
+        errors = self._errors[shard] = {}
+        try:
+            for each in deliveries:
+                self.assign_keys(each)
+                if each.key_error is not None:
+                    errors[each] = each.key_error
+                    break
+                self.channel.offer_redriven(each)
+            await self._wait_until_idle(shard, changed)
+        except asyncio.CancelledError:
+            self.channel.close(shard)
+            raise
+        finally:
+            del self._errors[shard]
+        handled = len(list(takewhile(lambda each: each.state == "settled", deliveries)))
+        self.counters.redriven += handled
+        if errors and self.channel.upcoming() and not self._stopping:
+            # Records that time out again must leave at least half of the time to the stream.
+            await asyncio.sleep(min(self._loop.time() - began_s, _MAX_PAUSE_S))
+        failed = [errors[each] for each in deliveries[handled : handled + 1] if each in errors]
+        return [*[None] * handled, *failed]
+
+    async def _wait_until_idle(self, shard: ShardProgress, changed: Signal) -> None:
+        until_s = None if self._timeout_s is None else self._loop.time() + self._timeout_s
+        while not (self.channel.is_idle(shard) or self._closed):
+            if not await changed.wait(until_s):
+                until_s = None
+                self.channel.close(shard, lost=True)
+                if (running := shard.oldest) is not None:
+                    message = f"the handler took more than {self._timeout_s:g} s"
+                    self._errors[shard][running] = TimeoutError(message)
+                self.cancel_handlers(shard)
+
+
+def _delivery(shard: ShardProgress, record: Record) -> Delivery:
+    raw = {
+        "SequenceNumber": record.sequence_number,
+        "PartitionKey": record.partition_key,
+        "Data": record.data,
+        "ApproximateArrivalTimestamp": record.arrival_ms / 1000,
+    }
+    return Delivery(shard, raw, record.sub_sequence_number)

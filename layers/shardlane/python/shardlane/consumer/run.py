@@ -1,0 +1,292 @@
+"""Connects the parts of one run of a subscription.
+
+The ``LeaseCoordinator`` takes leases. For each lease, a ``ShardConsumer`` reads the shard into the
+``Channel`` and checkpoints what is settled. A ``WorkerPool`` takes records from the channel and
+calls the handler, and ``Failures`` applies the failure policy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from shardlane.calls import Call
+from shardlane.consumer.channel import Channel
+from shardlane.consumer.config import Tuning
+from shardlane.consumer.control_plane import PatientCaller, identified
+from shardlane.consumer.failures import Failures, Parking
+from shardlane.consumer.kinesis import KinesisPort
+from shardlane.consumer.leases import HeldLease, LeaseStore
+from shardlane.consumer.leases.coordinator import LeaseCoordinator
+from shardlane.consumer.lot_client import LotClient
+from shardlane.consumer.plan import WorkerPlan, by_key
+from shardlane.consumer.position import Position
+from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.reader import Service
+from shardlane.consumer.redrive import Redriver
+from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.shard_sync import ShardSync
+from shardlane.consumer.source import Source
+from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
+from shardlane.consumer.worker_pools import worker_pool
+from shardlane.order_key import KeyFunction
+from shardlane.policy import Policies
+from shardlane.tracebacks import TracebackLimiter
+
+_log = logging.getLogger("shardlane.consumer.subscription")
+
+_STALLED_S = 10.0
+"""After this long without a response from the lease table, the wait counts as lag."""
+_KEY_RETRY_S = 1.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The validated arguments of a ``Subscription``."""
+
+    stream: str
+    source: Source
+    leases: LeaseStore
+    start: Position
+    policies: Policies
+    key: KeyFunction | None
+    filter_by_hash_range: bool
+    report_to: StatsSink | None
+    tuning: Tuning
+
+
+class Run:
+    """One run of a subscription. It makes no request before ``run`` is called."""
+
+    def __init__(
+        self, settings: Settings, kinesis: KinesisPort, plan: WorkerPlan, handler: Call
+    ) -> None:
+        self._settings = settings
+        self._plan = plan
+        self._kinesis = kinesis
+        self._timings = settings.tuning.timings
+        self._environment = environment = settings.tuning.environment
+        self._loop = asyncio.get_running_loop()
+        self._clock_s = self._loop.time
+        self._began_s = self._clock_s()
+        self._me = environment.owner()
+        self.counters = Counters()
+        self._key_outages = TracebackLimiter()
+        has_own_keys = settings.key is not None or plan.key is not by_key
+        self.channel = Channel(
+            settings.tuning.bounds,
+            self._clock_s,
+            self._assign_keys if has_own_keys else None,
+            lanes=plan.lanes,
+            width=plan.count // plan.lanes,
+            filter_by_hash_range=settings.filter_by_hash_range,
+        )
+        self.parking = self._new_parking()
+        self.failures = Failures(
+            self.channel, settings.policies, self.parking, self.counters, environment.random.random
+        )
+        self._workers = worker_pool(
+            handler, plan, self.channel, self.failures, has_threads=environment.has_threads
+        )
+        self._sync: ShardSync
+        self._coordinator: LeaseCoordinator | None = None
+
+    async def run(self, stop: asyncio.Event) -> RunResult:
+        """Consume until ``stop`` is set, then drain and release the leases.
+
+        A permanent error is raised after the same shutdown.
+        """
+        preparing = asyncio.create_task(self._prepare())
+        stopping = asyncio.create_task(stop.wait())
+        reporting = asyncio.create_task(self._report())
+        try:
+            await asyncio.wait([preparing, stopping], return_when=asyncio.FIRST_COMPLETED)
+            if preparing.done() and not stop.is_set():
+                self._coordinator = preparing.result()
+                await self._consume(self._coordinator, stopping)
+            return self._result()
+        finally:
+            await _cancelled(preparing, stopping, reporting)
+            self._report_once()
+            if self.parking is not None:
+                self.parking.close()
+
+    def _new_parking(self) -> Parking | None:
+        policies = self._settings.policies
+        if policies.lot is None:
+            return None
+        client = LotClient(policies.lot, self._environment)
+        redriver = Redriver(
+            client=client,
+            channel=self.channel,
+            policies=policies,
+            plan=self._plan,
+            counters=self.counters,
+            assign_keys=partial(self._plan.assign_keys, order_key=self._settings.key),
+            cancel_handlers=self._cancel_handlers,
+        )
+        return Parking(client, redriver)
+
+    def _cancel_handlers(self, shard: ShardProgress) -> None:
+        self._workers.abandon(shard)
+
+    def _assign_keys(self, delivery: Delivery) -> bool:
+        """Called by the channel from any thread. Returns False to pause the record's shard."""
+        key, policies = self._settings.key, self._settings.policies
+        self._plan.assign_keys(delivery, key)
+        error = delivery.key_error
+        if error is None:
+            return True
+        self.failures.is_watching = True
+        if key is None or not policies.is_outage(error):
+            return True
+        # The record has a key that is not known yet, so any later record could overtake it.
+        if self._key_outages.admits(error, self._clock_s()):
+            message = "%s blocks its shard because the key function failed: %s"
+            _log.warning(message, str(delivery), policies.traceback(error))
+        self._loop.call_soon_threadsafe(
+            self._loop.call_later, _KEY_RETRY_S, self.channel.unpause, delivery.shard
+        )
+        return False
+
+    async def _prepare(self) -> LeaseCoordinator:
+        """Make the requests that must succeed before the first lease can be taken."""
+        settings, timings, random = self._settings, self._timings, self._environment.random
+        caller = PatientCaller(self._kinesis, random)
+        stream = await identified(caller, settings.stream)
+        read = await settings.source.reader(
+            Service(self._kinesis, stream.arn, random),
+            caller,
+            fresh_s=timings.renewal_s,
+            alone=not settings.leases.is_shared,
+        )
+        table = await settings.leases.open(stream, timings.answer_s)
+        if self.parking is not None:
+            self.parking.client.owner_check = lambda shard_id: table.owner_check(shard_id, self._me)
+        self._sync = ShardSync(
+            stream=stream, start=settings.start, caller=caller, table=table, timings=timings
+        )
+
+        def consumer_of(held: HeldLease) -> ShardConsumer:
+            consumer = ShardConsumer(
+                held=held,
+                sync=self._sync,
+                channel=self.channel,
+                read_shard=read,
+                learn_parked_keys=self.failures.learn,
+                abandon=self._cancel_handlers,
+                counters=self.counters,
+                random=random,
+            )
+            if held.lease.switches:  # An owner has died since the last checkpoint.
+                self.failures.search_for_crash(consumer.reading, self._kinesis.service_ms())
+            return consumer
+
+        return LeaseCoordinator(
+            me=self._me,
+            sync=self._sync,
+            consumer_of=consumer_of,
+            counters=self.counters,
+            random=random,
+        )
+
+    async def _consume(self, coordinator: LeaseCoordinator, stopping: asyncio.Task[Any]) -> None:
+        self._workers.start()
+        syncing = asyncio.create_task(self._sync.run())
+        workers_failing = asyncio.create_task(self._workers.failed())
+        work = [
+            asyncio.create_task(coordinator.run()),
+            syncing,
+            asyncio.create_task(coordinator.failed()),
+            workers_failing,
+        ]
+        if self.parking is not None:
+            work.append(asyncio.create_task(self.parking.redriver.run_on_schedule()))
+        try:
+            await asyncio.wait([*work, stopping], return_when=asyncio.FIRST_COMPLETED)
+            await _cancelled(syncing)
+            # Drain first and stop the workers last: the final checkpoints need their results.
+            if not workers_failing.done():
+                await self._drain(coordinator)
+            for task in work:
+                if task.done() and not task.cancelled():
+                    task.result()
+        finally:
+            self.channel.stop()  # Before any await, in case this task is cancelled again.
+            await _cancelled(*work)
+            await self._workers.stop()
+            await coordinator.abort()
+
+    async def _drain(self, coordinator: LeaseCoordinator) -> None:
+        if self.parking is None:
+            await coordinator.stop()
+            return
+        await asyncio.gather(coordinator.stop(), self.parking.redriver.stop(self._timings.drain_s))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.parking.crashes.flush(), self._timings.answer_s)
+
+    async def seek(self, position: Position) -> tuple[str, ...]:
+        """Move the owned shards to which the position applies, and return their IDs."""
+        start_ms = position.start_ms(self._kinesis.service_ms())
+        held = {} if self._coordinator is None else self._coordinator.shards
+        asked = [held[x] for x in held if position.shard_id in (None, x)]
+        moved = await asyncio.gather(
+            *(shard.seek(position.checkpoint_for(shard.shard_id), start_ms) for shard in asked)
+        )
+        return tuple(shard.shard_id for shard, done in zip(asked, moved, strict=True) if done)
+
+    # --- statistics -------------------------------------------------------------------------
+
+    def stats(self) -> Stats:
+        now_s, wall_ms = self._clock_s(), self._environment.wall_ms()
+        patience_s, coordinator = self._settings.source.patience_s, self._coordinator
+        shards = () if coordinator is None else tuple(coordinator.shards.values())
+        stalled_s = now_s - (self._began_s if coordinator is None else coordinator.worked_s)
+        usage = self.channel.usage()
+        return Stats(
+            counters=self._counted(),
+            shards=tuple(
+                shard.stats(now_s, wall_ms, patience_s)
+                for shard in sorted(shards, key=lambda shard: shard.shard_id)
+            ),
+            channel_depth=usage["waiting"],
+            keys_aside=usage["keys_aside"],
+            held=tuple(self.failures.held),
+            stalled_ms=stalled_s * 1000 if stalled_s > _STALLED_S else 0.0,
+            parking=None if self.parking is None else self.parking.redriver.stats,
+        )
+
+    def _counted(self) -> Counters:
+        channel = self.channel
+        return replace(self.counters, handled=channel.handled, outside_range=channel.outside_range)
+
+    def _result(self) -> RunResult:
+        undrained = () if self._coordinator is None else tuple(self._coordinator.undrained)
+        for each in undrained:
+            _log.warning("%s: released with %d handlers running", each.shard_id, each.running)
+        return RunResult(self._counted(), undrained)
+
+    async def _report(self) -> None:
+        while True:
+            await asyncio.sleep(self._settings.tuning.report_s)
+            self.failures.forget_settled()
+            self._report_once()
+
+    def _report_once(self) -> None:
+        if self._settings.report_to is None:
+            return
+        try:
+            self._settings.report_to.take(self.stats(), self._environment.wall_ms())
+        except Exception as error:  # A failing sink must not stop the consumer.
+            _log.warning("Cannot report the statistics: %r", error)
+
+
+async def _cancelled(*tasks: asyncio.Task[Any]) -> None:
+    """Cancel the tasks and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
