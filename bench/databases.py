@@ -220,7 +220,7 @@ def deliver(
         response = process_partial_response({"Records": entries[first:]}, handle, processor)
         if not response["batchItemFailures"]:
             return {statements[int(each.key)] for each in store.keys("check")}, waited
-        first = int(response["batchItemFailures"][0]["itemIdentifier"])
+        first = int(str(response["batchItemFailures"][0]["itemIdentifier"]))
         failures = processor.outcome.first_failures
         waited |= {each.reason for each in failures if each.action.value == "stop"}
         if recovery:
