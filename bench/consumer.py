@@ -1,7 +1,7 @@
-"""What the consumer costs: beside a bare boto3 loop and other consumers, in one run.
+"""Compares the worker with a bare boto3 loop and other consumers in one run.
 
-    nice -n -10 .venv/bin/python -m bench.consumer            # minutes
-    nice -n -10 .venv/bin/python -m bench.consumer --peers    # also those that `make peers` runs
+    python -m bench.consumer            # minutes
+    python -m bench.consumer --peers    # also those that `make peers` runs
 
 The local Kinesis, without limits, and each reader are processes of their own on this machine.
 Every figure is a median; the range is in parentheses.
@@ -85,7 +85,7 @@ def _prepared(peer: Peer) -> Iterator[Candidate]:
     try:
         peer.prepare()
     except Missing as missing:
-        print(f"{peer.title} is left out: {missing}", flush=True)
+        print(f"{peer.title} skipped: {missing}", flush=True)
         return
     yield Candidate(peer.name, peer.mode, peer.started_as)
 
@@ -297,10 +297,12 @@ SECTIONS = ("throughput", "latency", "lanes", "idle")
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--peers", action="store_true", help="also those of `make peers`")
-    parser.add_argument("--runs", type=int, default=3, help="of each measurement (default: 3)")
+    parser.add_argument(
+        "--peers", action="store_true", help="include the Java, Go and Rust clients"
+    )
+    parser.add_argument("--runs", type=int, default=3, help="runs per measurement (default: 3)")
     parser.add_argument("--only", choices=SECTIONS, nargs="+", default=SECTIONS)
-    parser.add_argument("--readers", nargs="*", default=[], help="only whose name begins so")
+    parser.add_argument("--readers", nargs="*", default=[], help="name prefixes of readers to run")
     given = parser.parse_args()
     for section in given.only:
         if section == "throughput":

@@ -1,7 +1,7 @@
-"""Programs that nobody here wrote, unchanged, reading from the local Kinesis across a split.
+"""Runs unmodified third-party clients against the local Kinesis, across a shard split.
 
     make peers                                # minutes; needs Java and Maven, Go, Rust, Node.js
-    python -m bench.peers.run kcl "hand-over" # only those whose name begins so
+    python -m bench.peers.run kcl "hand-over" # select by name prefix
 
 Each has to see every record at least once, and each key's records in their order. Ends with 1 if
 one of them does not, and with 3 if something that one of them needs is missing.
@@ -82,13 +82,15 @@ def status_of(outcomes: Iterable[int]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("names", nargs="*", help="only peers whose name begins so")
+    parser.add_argument("names", nargs="*", help="name prefixes of the clients to run")
     parser.add_argument("--records", type=int, default=RECORDS, help=f"default: {RECORDS}")
     given = parser.parse_args()
     names = tuple(given.names)
     chosen = [each for each in trials(given.records) if not names or each[0].startswith(names)]
     if not chosen:
-        parser.error(f"there is none of: {', '.join(title for title, _ in trials(0))}")
+        parser.error(
+            f"each name must be a prefix of one of: {', '.join(title for title, _ in trials(0))}"
+        )
     return status_of(outcome_of(title, trial) for title, trial in chosen)
 
 

@@ -3,14 +3,18 @@ once, and what a checkpoint has passed is gone."""
 
 from __future__ import annotations
 
+import json
+import sys
+import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from random import Random
 from types import SimpleNamespace
 
 import pytest
 
 from shardlane import FailurePolicy, ParkingLot, Record, kcl
-from shardlane.parking.stores import MemoryParkingStore
+from shardlane.parking.stores import MemoryParkingStore, key_hash
 from tests.support.stepped_clock import SteppedClock
 
 STREAM = "orders"
@@ -31,11 +35,14 @@ class Engine:
     processor: kcl.KeyedRecordProcessor
     checkpoints: list[tuple[str, int] | str] = field(default_factory=list)
     refusal: str | None = None
+    checks_repeats: bool = False
 
     def __post_init__(self) -> None:
         self.processor.initialize(SimpleNamespace(shard_id="shardId-000000000000"))
 
     def checkpoint(self, number: str | None = None, sub_number: int | None = None) -> None:
+        if self.checkpoints[-1:] == [(number, sub_number)] and not self.checks_repeats:
+            return  # The KCL accepts the same position again without looking at the lease.
         if self.refusal is not None:
             raise CheckpointError(self.refusal)
         self.checkpoints.append("SHARD_END" if number is None else (number, sub_number or 0))
@@ -150,3 +157,192 @@ def test_a_parked_record_is_tried_again_while_no_record_comes(
     monkeypatch.setattr(kcl, "_stopping", SimpleNamespace(wait=a_minute_passes))
     engine.processor.redrive_each_minute()
     assert seen == ["a1", "b1", "b2"]
+
+
+class Incident:
+    """Engines that share a parking table and a clock, with the recommended policy."""
+
+    def __init__(self, monkeypatch):
+        self.clock, self.store, self.seen = SteppedClock(), MemoryParkingStore(), []
+        self.policy = FailurePolicy.park(ParkingLot(consumer="billing", store=self.store))
+        self._redrives, self._thread = 0, threading.current_thread()
+        monkeypatch.setattr(kcl, "_stopping", self)
+
+    def wait(self, seconds):
+        if threading.current_thread() is not self._thread:
+            return True
+        self.clock.now_s += seconds
+        self._redrives -= seconds == kcl.REDRIVE_S
+        return seconds == kcl.REDRIVE_S and self._redrives < 0
+
+    def engine(self, handler, **settings):
+        settings = {
+            "on_failure": self.policy,
+            "clock": self.clock,
+            "draw": Random(1).random,
+        } | settings
+        return Engine(kcl.KeyedRecordProcessor(STREAM, handler, **settings))
+
+    def redrive(self, engine, minutes):
+        self._redrives = minutes
+        engine.processor.redrive_each_minute()
+
+    @property
+    def parked(self):
+        return {key.key for key in self.store.keys("billing")}
+
+
+@pytest.fixture
+def incident(monkeypatch, _no_waiting):
+    return Incident(monkeypatch)
+
+
+@pytest.mark.parametrize(("checks_repeats", "late"), [(False, ["0"]), (True, [])])
+def test_a_lease_lost_during_an_outage_stops_the_batch(incident, checks_repeats, late):
+    def handle(record):
+        if record.text() != "before" and incident.clock.now_s < 1_100:
+            engine.refusal = "ShutdownException"
+            raise ConnectionError
+        incident.seen.append(record.text())
+
+    engine = incident.engine(handle, on_failure=FailurePolicy.stop())
+    engine.checks_repeats = checks_repeats
+    engine.deliver([("k", "before")])
+    engine.deliver([(str(n), str(n)) for n in range(1_000)], first=2)
+    assert incident.seen == ["before", *late]
+    assert engine.checkpoints == [("1", 0)]
+
+
+@pytest.mark.parametrize("sink", ["stdout", "daemon", "custom"])
+def test_metrics_stay_out_of_the_daemons_protocol(incident, sink, monkeypatch, capsys):
+    lines = []
+    if sink == "daemon":
+        monkeypatch.setitem(sys.modules, "amazon_kclpy", SimpleNamespace())
+    write = lines.append if sink == "custom" else None
+    engine = incident.engine(failing(3, "bad", []), write_metrics=write)
+    engine.deliver([("k", "bad")])
+    incident.redrive(engine, 3)
+    out, err = capsys.readouterr()
+    written = {"stdout": out.splitlines(), "daemon": err.splitlines(), "custom": lines}
+    metrics = [json.loads(line) for line in written.pop(sink)]
+    for name in ("ParkedRecords", "RedrivenRecords"):
+        assert sum(each.get(name, 0) for each in metrics) == 1
+    assert not any(written.values())
+
+
+class Killed(BaseException):
+    """The end of the process."""
+
+
+@pytest.mark.parametrize("bulk_size", [None, 50])
+def test_a_record_that_kills_the_process_is_parked_after_three_crashes(incident, bulk_size):
+    records, deadly = [(f"k{n % 10}", str(n)) for n in range(300)], {"253"}
+
+    def handle(given):
+        for record in given if bulk_size else [given]:
+            if record.text() in deadly:
+                raise Killed
+            incident.seen.append(int(record.text()))
+
+    done = 0
+    for _ in range(3):
+        engine = incident.engine(handle, bulk_size=bulk_size)
+        with pytest.raises(Killed):
+            engine.deliver(records[done:], first=done + 1)
+        done = int(engine.checkpoints[-1][0]) if engine.checkpoints else done
+    engine = incident.engine(handle, bulk_size=bulk_size)
+    engine.deliver(records[done:], first=done + 1)
+    assert (done, engine.checkpoints[-1], incident.parked) == (200, ("300", 0), {"k3"})
+    held_back = list(range(253, 300, 10))
+    assert sorted(set(range(300)) - set(incident.seen)) == held_back
+    deadly.clear()
+    incident.redrive(engine, 5)
+    assert incident.seen[-5:] == held_back
+
+
+@pytest.mark.parametrize("end", ["shutdown_requested", "lease_lost", None])
+def test_only_the_first_batch_after_a_crash_runs_one_record_at_a_time(incident, end):
+    sizes = []
+    previous = incident.engine(print)
+    if end:
+        getattr(previous.processor, end)(None)
+    engine = incident.engine(lambda records: sizes.append(len(records)), bulk_size=10)
+    engine.deliver([])
+    for first in (1, 3):
+        engine.deliver([("a", "1"), ("b", "2")], first)
+    assert sizes == ([2, 2] if end else [1, 1, 2])
+
+
+@pytest.mark.parametrize("error", [ValueError, ConnectionError], ids=["release", "tenant"])
+def test_hundreds_of_failing_keys_do_not_block_healthy_ones(incident, error):
+    broken = {"bad"}
+
+    def handle(record):
+        if record.text() in broken:
+            raise error
+        incident.seen.append(record.partition_key)
+
+    engine = incident.engine(handle)
+    for start in range(0, 1_000, 100):
+        began_s = incident.clock.now_s
+        numbers = range(start, start + 100)
+        engine.deliver([(str(n), "ok" if n % 4 else "bad") for n in numbers], start + 1)
+        assert incident.clock.now_s - began_s < 10
+    assert (len(incident.seen), len(incident.parked)) == (750, 250)
+    broken.clear()
+    incident.redrive(engine, 5)
+    assert sorted(map(int, incident.seen)) == list(range(1_000))
+
+
+def test_an_outage_of_an_hour_parks_few_keys_and_recovers(incident):
+    def handle(record):
+        if incident.clock.now_s < 1_000 + 3_600:
+            raise ConnectionError
+        incident.seen.append(int(record.text()))
+
+    engine = incident.engine(handle)
+    engine.deliver([(str(n % 200), str(n)) for n in range(400)])
+    assert 0 < len(incident.parked) <= 100
+    incident.redrive(engine, 5)
+    by_key = sorted(range(400), key=lambda n: n % 200)
+    assert sorted(incident.seen, key=lambda n: n % 200) == by_key
+
+
+def test_a_bulk_handler_with_an_order_key_parks_only_the_bad_row(incident):
+    def write(records):
+        rows = [record.text() for record in records]
+        if "b1" in rows:
+            raise ValueError
+        incident.seen += rows
+
+    engine = incident.engine(write, bulk_size=10, key=lambda record: record.text()[0])
+    engine.deliver(("table", row) for row in ("a1", "b1", "a2", "b2", "c1"))
+    assert (incident.seen, engine.checkpoints[-1]) == (["a1", "a2", "c1"], ("5", 0))
+    assert len(incident.parked) == 1
+
+
+@pytest.mark.parametrize("error_messages", [True, False])
+def test_a_failure_is_logged_and_stored_with_its_traceback(incident, error_messages, caplog):
+    def charge(record):
+        raise ValueError(record.text())
+
+    engine = incident.engine(charge, error_messages=error_messages)
+    engine.deliver([("k", "secret")])
+    incident.redrive(engine, 3)
+    (parked,) = incident.store.parked("billing", key_hash("k"))
+    for text in (caplog.text, parked.traceback):
+        assert "in charge" in text
+        assert ("secret" in text) == error_messages
+
+
+def test_a_bad_record_can_be_dropped_once_later_records_succeed_again(incident):
+    def handle(record):
+        if incident.clock.now_s > 2_000:
+            pytest.fail("the shard is stuck")
+        if incident.clock.now_s < 1_100 or int(record.text()) < 110:
+            raise ValueError
+        incident.seen.append(record.text())
+
+    engine = incident.engine(handle, on_failure=FailurePolicy.drop(attempts=2), draw=lambda: 0.5)
+    engine.deliver([(str(n), str(n)) for n in range(120)])
+    assert (len(incident.seen), engine.checkpoints[-1]) == (10, ("120", 0))

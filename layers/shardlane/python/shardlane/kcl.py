@@ -1,120 +1,203 @@
-"""The same keyed batches on the engines of the Kinesis Client Library: a record processor for
-``amazon_kclpy`` (version 3, with Java) and for ``kcl-rs``.
+"""A record processor for the Kinesis Client Library engines ``amazon_kclpy`` 3 and ``kcl-rs``.
 
-The engine reads, holds the lease and hands over batches; a batch is handled as in Lambda, and a
-checkpoint follows what is settled. The engine does not tell when it has lost its lease, so a late
-owner may handle a few more records, as a late invocation may.
+The engine reads the shard and holds the lease. ``KeyedBatchProcessor`` handles each batch, so the
+decisions about order, retries and parking are the same as in Lambda.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 import threading
+import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
-from shardlane.policy import Backoff
+from shardlane.backoff import Backoff
+from shardlane.errors import ParkingError
+from shardlane.parking.lot import ParkingLot
+from shardlane.parking.redrive import redrive_event
+from shardlane.parking.stores import key_hash
 from shardlane.processor import KeyedBatchProcessor
 from shardlane.record import OURS, RawRecord, Record
+from shardlane.validation import check_callable
 
 _log = logging.getLogger("shardlane")
 
 DELIVERED_AGAIN = Backoff(first_ms=1_000.0, factor=2.0, most_ms=30_000.0)
-"""How long a batch waits that did not get any further, as an event source mapping waits."""
+"""The delay before the unsettled records of a batch are retried."""
 
 REDRIVE_S = 60.0
+_RECORDS_PER_CHECKPOINT_AFTER_CRASH = 100
 
 _stopping = threading.Event()
 
 
 def stop() -> None:
-    """Lets every shard of this process end after what it handles now. Call it before the engine is
-    shut down: it waits for its record processors, and one may be at a record that never works."""
+    """Stops retrying failed records in every shard of this process.
+
+    Call it before you shut down the engine, which waits for its record processors and would
+    otherwise wait forever for a record that keeps failing.
+    """
     _stopping.set()
 
 
 class KeyedRecordProcessor:
-    """Handles one shard's records by key.
+    """Processes one shard in order by key, and checkpoints what is settled.
 
-    ``kcl_rs.Scheduler("orders", record_processor_factory=lambda: KeyedRecordProcessor("orders",
-    handle), …)``, or ``amazon_kclpy.kcl.KCLProcess(KeyedRecordProcessor("orders", handle)).run()``.
+    Args:
+        stream: The stream's name, which the engines do not pass to a record processor.
+        handler: Called with each ``Record``, or with a list of them if ``bulk_size`` is set.
+        write_metrics: Receives each line of CloudWatch embedded metrics. The default is stdout,
+            or stderr under ``amazon_kclpy``, whose daemon uses stdout for its protocol.
+        **settings: Arguments of ``KeyedBatchProcessor``, such as ``workers``, ``on_failure``,
+            ``key``, ``bulk_size`` and ``error_messages``.
+
+    Raises:
+        SettingsError: An argument is invalid.
+
+    Example:
+        ``kcl_rs.Scheduler("orders", "billing", lambda: KeyedRecordProcessor("orders", bill))``
     """
 
     version = 3
 
-    def __init__(self, stream: str, handler: Callable[..., Any], **settings: Any) -> None:
-        """``stream``: its name, which the engines do not tell. ``settings`` are those of
-        ``KeyedBatchProcessor``: ``workers``, ``on_failure``, …"""
+    def __init__(
+        self,
+        stream: str,
+        handler: Callable[..., Any],
+        *,
+        write_metrics: Callable[[str], None] | None = None,
+        **settings: Any,
+    ) -> None:
+        if write_metrics is not None:
+            check_callable("write_metrics", write_metrics)
+        elif "amazon_kclpy" in sys.modules:
+            write_metrics = _write_to_stderr
+        self._write_metrics = write_metrics
         self._source_arn = f"arn:aws:kinesis:::stream/{stream}"
-        self._handler = handler
+        self._handler = check_callable("handler", handler)
         self._settings = settings
-        self._processor = KeyedBatchProcessor(**settings)
+        self._processor = self._new_processor()
         self._shard_id = ""
+        self._marker: _CrashMarker | None = None
+        self._follows_crash = False
+        self._settled: tuple[str, int] | None = None
+        """The position up to which every record is settled."""
+        self._needs_successes = False
+        """A record cannot be dropped until others succeed, so it must not be retried alone."""
         self._gave_up = False
-        """Whether records were left unsettled: no later checkpoint may pass them."""
+        """Records were left unsettled, so no later checkpoint may pass them."""
 
     def initialize(self, initialize_input: Any) -> None:
+        """Called by the engine when it has taken the shard's lease."""
         self._shard_id = initialize_input.shard_id
-        if self._processor.metrics is not None:  # it has a parking lot
+        number = getattr(initialize_input, "sequence_number", None)
+        if number and number.isdigit():
+            self._settled = (number, getattr(initialize_input, "sub_sequence_number", 0) or 0)
+        if (lot := self._processor.lot) is not None:
+            self._marker = _CrashMarker(lot, f"{self._source_arn}/{self._shard_id}")
+            self._follows_crash = self._marker.set()
             threading.Thread(target=self.redrive_each_minute, daemon=True).start()
 
     def process_records(self, process_records_input: Any) -> None:
-        """Returns when every record is settled: the engine delivers no batch again."""
+        """Returns when every record is settled, because the engine never redelivers a batch."""
         entries = [self._entry(each) for each in process_records_input.records]
-        left = list(range(len(entries)))
-        deliveries = 0
-        while left and not self._gave_up:
-            first, left = left[0], self._unsettled(entries, left)
-            settled = left[0] if left else len(entries)
-            if settled > first:
-                self._checkpoint(process_records_input.checkpointer, entries[settled - 1])
-                deliveries = 0
-            if left:
-                deliveries += 1
-                self._gave_up |= _stopping.wait(DELIVERED_AGAIN.bound_ms(deliveries) / 1_000)
+        checkpointer = process_records_input.checkpointer
+        if not (entries and self._follows_crash):
+            self._settle(entries, checkpointer)
+            return
+        # One of these records may have killed the previous owner. Counting attempts finds it, and
+        # frequent checkpoints keep the next restart from repeating that slow work.
+        for entry in entries:
+            entry[OURS]["count_attempts"] = True
+        step = _RECORDS_PER_CHECKPOINT_AFTER_CRASH
+        for start in range(0, len(entries), step):
+            self._settle(entries[start : start + step], checkpointer)
+        self._follows_crash = False
 
     def lease_lost(self, lease_lost_input: Any) -> None:
-        """Another worker goes on at the last checkpoint."""
+        """Called by the engine when another worker has taken the lease."""
         self._gave_up = True
+        self._clear_marker()
 
     def shard_ended(self, shard_ended_input: Any) -> None:
+        """Marks the shard as finished if every record is settled."""
         if not self._gave_up:
             shard_ended_input.checkpointer.checkpoint()
         self._gave_up = True
+        self._clear_marker()
 
     def shutdown_requested(self, shutdown_requested_input: Any) -> None:
-        """What is settled has its checkpoint already."""
+        """Called by the engine at shutdown. Settled records are already checkpointed."""
+        self._clear_marker()
 
     def redrive_each_minute(self) -> None:
-        """Tries again what is parked, also while no record comes; ends with the shard."""
-        from shardlane.parking.redrive import redrive_event
-
-        due: Any = redrive_event(source_arn=self._source_arn)["Records"]
-        processor = KeyedBatchProcessor(**self._settings)  # an event loop serves one thread
+        """Retries parked records until the lease ends. ``initialize`` runs it on a thread."""
+        processor = self._new_processor()  # An event loop serves only one thread.
         while not (_stopping.wait(REDRIVE_S) or self._gave_up):
+            request: Any = redrive_event(source_arn=self._source_arn)["Records"]
             try:
-                processor(due, self._handler).process()
-            except Exception:  # the next minute is another try
-                _log.exception("%s: nothing was redriven", self._shard_id)
+                processor(request, self._handler).process()
+            except Exception:
+                _log.exception("%s: the redrive failed; retrying in a minute", self._shard_id)
 
-    def _unsettled(self, entries: list[RawRecord], left: list[int]) -> list[int]:
-        """Has the entries that are ``left`` handled; returns what is left then."""
+    def _new_processor(self) -> KeyedBatchProcessor:
+        processor = KeyedBatchProcessor(**self._settings)
+        if processor.metrics is not None and self._write_metrics is not None:
+            processor.metrics.write_line = self._write_metrics
+        return processor
+
+    def _settle(self, entries: list[RawRecord], checkpointer: Any) -> None:
+        """Retries until every entry is settled, the lease is lost, or ``stop`` is called.
+
+        During a batch, only a rejected checkpoint reveals a lost lease, and the KCL accepts a
+        repeated checkpoint without checking. So after a wait, one record runs alone, and the rest
+        follow only when its new checkpoint has been tried.
+        """
+        left, waits = list(range(len(entries))), 0
+        while left and not self._gave_up:
+            first, count = left[0], 1 if waits and not self._needs_successes else len(left)
+            failed = self._unsettled(entries, left[:count])
+            left = failed + left[count:]
+            settled = left[0] if left else len(entries)
+            if settled > first:
+                last, waits = entries[settled - 1], 0
+                self._settled = last["kinesis"]["sequenceNumber"], last[OURS]["sub_sequence_number"]
+                self._checkpoint(checkpointer)
+            if failed:
+                waits += 1
+                self._gave_up |= _stopping.wait(DELIVERED_AGAIN.bound_ms(waits) / 1_000)
+                self._checkpoint(checkpointer)
+
+    def _unsettled(self, entries: list[RawRecord], indexes: list[int]) -> list[int]:
+        """Processes the entries at ``indexes``, and returns the indexes that remain unsettled."""
         try:
-            with self._processor([entries[each] for each in left], self._handler) as batch:
+            with self._processor([entries[each] for each in indexes], self._handler) as batch:
                 batch.process()
-        except Exception:  # an engine goes on behind a batch that raises, and would lose it
-            _log.exception("%s: the batch is tried again", self._shard_id)
-            return left
-        return [left[position] for position in batch.outcome.unsettled_positions]
+        except Exception:  # An engine skips a batch that raises, which would lose it.
+            _log.exception("%s: the batch failed and will be retried", self._shard_id)
+            return indexes
+        self._needs_successes = batch.outcome.too_many_fail and any(
+            failure.reason.startswith("Not dropped") for failure in batch.outcome.first_failures
+        )
+        return [indexes[position] for position in batch.outcome.unsettled_positions]
 
-    def _checkpoint(self, checkpointer: Any, entry: RawRecord) -> None:
-        number, sub_number = entry["kinesis"]["sequenceNumber"], entry[OURS]["sub_sequence_number"]
+    def _checkpoint(self, checkpointer: Any) -> None:
+        if self._settled is None or self._gave_up:
+            return
         try:
-            checkpointer.checkpoint(number, sub_number)
-        except Exception as error:  # each engine has a CheckpointError of its own
-            # "ShutdownException": the lease is another's. After any other the next one will do.
+            checkpointer.checkpoint(*self._settled)
+        except Exception as error:  # Each engine has its own CheckpointError.
+            # ShutdownException means a lost lease. The next checkpoint makes up for other errors.
             self._gave_up |= getattr(error, "value", None) == "ShutdownException"
-            _log.warning("%s: no checkpoint at %s: %r", self._shard_id, number, error)
+            _log.warning("%s: checkpoint at %s failed: %r", self._shard_id, self._settled[0], error)
+
+    def _clear_marker(self) -> None:
+        if self._marker is not None:
+            self._marker.clear()
+            self._marker = None
 
     def _entry(self, record: Any) -> RawRecord:
         """The record as an event source mapping delivers it."""
@@ -129,3 +212,36 @@ class KeyedRecordProcessor:
         ).to_event()
         # There in any case: it says that an aggregate was taken apart.
         return {**entry, OURS: {"sub_sequence_number": record.sub_sequence_number or 0}}
+
+
+class _CrashMarker:
+    """An item in the parking table that exists while a shard is being processed.
+
+    A new owner that finds it knows that the previous one did not shut down cleanly. A wrong guess
+    costs only time: one slow batch, or one more crash.
+    """
+
+    def __init__(self, lot: ParkingLot, shard: str) -> None:
+        self._store = lot.open()
+        self._id = (lot.consumer, key_hash(shard), "running")
+
+    def set(self) -> bool:
+        """Returns whether the marker was, or may have been, already set."""
+        try:
+            was_set = self._store.count_attempt(*self._id, uuid.uuid4().hex) > 1
+            if was_set:  # Keep the item from growing with every restart.
+                self.clear()
+                self._store.count_attempt(*self._id, uuid.uuid4().hex)
+        except ParkingError:
+            return True
+        return was_set
+
+    def clear(self) -> None:
+        with suppress(ParkingError):
+            self._store.clear_attempts(*self._id)
+
+
+def _write_to_stderr(line: str) -> None:
+    """The KCL's daemon copies its child's stderr lines unchanged to its own stderr."""
+    sys.stderr.write(line + "\n")
+    sys.stderr.flush()

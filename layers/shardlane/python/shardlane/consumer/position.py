@@ -43,10 +43,12 @@ class Position:
         at_ms: int | None = None,
         shard_id: str | None = None,
         sequence_number: str | None = None,
-        *,
-        kind: str | None = None,
+        **aliases: str,
     ) -> None:
-        # The first argument may be a checkpoint or a kind.
+        # The first argument may also be a kind, by position or as kind=.
+        kind = aliases.pop("kind", None)
+        if aliases:
+            raise TypeError(f"Position() got unexpected keyword arguments: {', '.join(aliases)}")
         if kind is not None:
             checkpoint = check_choice("kind", kind, (*_CHECKPOINTS, "sequence"))
         if checkpoint == "sequence" or sequence_number is not None:
