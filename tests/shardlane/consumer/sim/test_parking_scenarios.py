@@ -449,3 +449,26 @@ async def test_without_the_check_of_the_lease_it_would(
     monkeypatch.setattr(SharedTable, "owner_check", lambda self, shard_id, me: None)
     store = await _zombie(stage, _outlive)
     assert store.keys("app")
+
+
+@pytest.mark.parametrize("batches", [False, True])
+async def test_a_redrive_with_a_timeout_cancels_a_hanging_handler(stage, batches):
+    calls = []
+
+    async def fail_then_hang(argument):
+        calls.append(argument)
+        if len(calls) == 1:
+            raise ValueError
+        if len(calls) == 2:
+            await asyncio.Future()
+
+    store, lot = lot_of(stage)
+    stage.put("1", "alice")
+    start = stage.start_batches if batches else stage.start
+    running = start(fail_then_hang, on_failure=park(lot, 1))
+    await asyncio.sleep(2)
+    (result,) = (await asyncio.wait_for(running.redrive(["alice"], timeout_s=5), 6)).values()
+    assert result.reason == "TimeoutError: the handler took more than 5 s"
+    assert parked(store, "alice") == [b"1"]
+    await running.redrive(["alice"])
+    assert not store.keys("app")

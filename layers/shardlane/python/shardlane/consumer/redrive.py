@@ -119,7 +119,7 @@ class Redriver:
     def fail(self, delivery: Delivery, error: Exception) -> None:
         """Note the failure of a redriven record. No later record of its key starts."""
         if delivery.shard in self._errors:
-            self._errors[delivery.shard][delivery] = error
+            self._errors[delivery.shard].setdefault(delivery, error)
         self.channel.release(delivery)
 
     async def stop(self, within_s: float) -> None:

@@ -237,9 +237,13 @@ class BatchWorker(TaskWorkers):
         self._thread = DaemonPool("shardlane-batch", most=1) if in_thread else None
         self._context = contextvars.copy_context()
         self._signal = Signal()
+        self._awaited: Sequence[Delivery] = ()
+        """The batch of the running async handler."""
 
     def abandon(self, shard: ShardProgress) -> None:
-        """A running batch continues, because it may contain records of other shards."""
+        """Cancel a batch only if its redrive timed out. It may have records of other shards."""
+        if shard.is_redrive and any(each.shard is shard for each in self._awaited):
+            self._tasks[0].cancel()
 
     async def stop(self) -> None:
         await super().stop()
@@ -299,10 +303,13 @@ class BatchWorker(TaskWorkers):
 
         if self._thread is not None:
             return await self._thread.run(attempt_in_thread)
+        self._awaited = batch
         try:
             error = await attempt_async(call, records[0])
         except BaseException as raised:
             error = _contained_in(task, raised)
+        finally:
+            self._awaited = ()
         if task.cancelling():
             await self._absorb_cancellation(task)
         return error

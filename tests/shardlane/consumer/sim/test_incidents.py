@@ -1,0 +1,273 @@
+"""Production incidents under ``FailurePolicy.park(lot)``, in virtual time.
+
+A record takes 1 ms and a table call 5 ms. ``make soak`` sets ``FULL_INCIDENTS=1`` for full sizes.
+"""
+
+import asyncio
+import json
+import os
+from collections import defaultdict
+from itertools import count
+
+import pytest
+
+from shardlane import FailurePolicy, ParkingLot, Record
+from shardlane.consumer import EmbeddedMetricStats, by_key, lot_client, parked_keys, workers
+from shardlane.consumer.lot_client import LotClient
+from shardlane.parking.lot import OpenLot
+from shardlane.parking.stores import MemoryParkingStore, key_hash
+from shardlane_lab.virtual_time import wall_ms
+from tests.support.packed import packed
+
+FULL = os.environ.get("FULL_INCIDENTS") == "1"
+
+
+class CountingStore:
+    blocking = False
+    calls = 0
+
+    def __init__(self, store):
+        self.store = store
+
+    def __getattr__(self, name):
+        def call(*args, **kwargs):
+            self.calls += name != "payload"
+            return getattr(self.store, name)(*args, **kwargs)
+
+        return call
+
+
+@pytest.fixture(autouse=True)
+def table_latency(monkeypatch):
+    async def call(self, function, *args, **kwargs):
+        store = self.lot.open()
+        before = store.calls
+        result = function(*args, **kwargs)
+        await asyncio.sleep(0.005 * (store.calls - before))
+        return result
+
+    monkeypatch.setattr(LotClient, "call", call)
+
+
+class App:
+    """Writes numbered records, and notes the order and delay of their first successful handling."""
+
+    wall_ms = staticmethod(wall_ms)
+
+    def __init__(self, stage, fault):
+        self.stage, self.fault, self.broken = stage, fault, True
+        self.store = MemoryParkingStore(owns=stage.store.owns)
+        self.lot = ParkingLot(consumer="app", store=CountingStore(self.store))
+        self.numbers, self.written, self.handled = count(), defaultdict(list), defaultdict(dict)
+        self.max_healthy_wait_s = 0.0
+
+    def start(self, lanes=1, **settings):
+        """With 0 lanes, it starts a batch handler."""
+        policy = FailurePolicy.park(self.lot)
+        if lanes == 0:
+            return self.stage.start_batches(self.handle, on_failure=policy)
+        plan = workers(lanes, by_key)
+        return self.stage.start(lambda x: self.handle([x]), plan, on_failure=policy, **settings)
+
+    async def handle(self, records):
+        await asyncio.sleep(0.001)
+        if self.broken and any(each.partition_key.startswith("bad") for each in records):
+            await self.fault()
+        for each in records:
+            self.handled[each.partition_key][int(each.data)] = None
+            if not each.partition_key.startswith("bad"):
+                wait_s = (wall_ms() - each.arrival_ms) / 1000
+                self.max_healthy_wait_s = max(self.max_healthy_wait_s, wait_s)
+
+    async def produce(self, seconds, per_s, key_of):
+        puts_per_s = min(per_s, 10)
+        for _ in range(round(seconds * puts_per_s)):
+            numbers = [next(self.numbers) for _ in range(round(per_s / puts_per_s))]
+            for number in numbers:
+                self.written[key_of(number)].append(number)
+            data = packed([(key_of(number), b"%d" % number) for number in numbers])
+            self.stage.call("PutRecord", PartitionKey="outer", Data=data)
+            await asyncio.sleep(1 / puts_per_s)
+
+    def park(self, keys):
+        lot = OpenLot(self.lot, clock=self, until_s=None, draw=lambda: 0.5)
+        place = {"stream": "orders", "shard_id": "old", "sequence_number": "1", "arrival_ms": 0}
+        for key in keys:
+            self.written[key].append(-1)
+            lot.park_first(Record(partition_key=key, data=b"-1", **place), "ValueError", 3)
+
+    @property
+    def parked(self):
+        return self.store.count_keys("app")
+
+    def is_complete(self, prefix=""):
+        keys = [key for key in self.written if key.startswith(prefix)]
+        return all(list(self.handled[key]) == self.written[key] for key in keys)
+
+    async def recovers(self, within_s):
+        self.broken = False
+        await until(lambda: not self.parked and self.is_complete(), within_s)
+
+
+async def until(condition, within_s):
+    for _ in range(within_s):
+        if condition():
+            return
+        await asyncio.sleep(1)
+    assert condition()
+
+
+async def bad_data():
+    raise ValueError("invalid amount")
+
+
+async def refused():
+    raise ConnectionRefusedError
+
+
+async def times_out():
+    await asyncio.sleep(8)
+    raise TimeoutError
+
+
+async def test_a_trickle_of_bad_records_never_delays_healthy_keys(stage):
+    app, every, lines = App(stage, bad_data), 1_000 if FULL else 10, []
+    app.start(report_to=EmbeddedMetricStats("orders", "app", write=lines.append))
+    await app.produce(1.2 * every, 100, lambda n: f"ok-{n}" if n % every else f"bad-{n}")
+    await asyncio.sleep(190)
+    assert app.parked == json.loads(lines[-1])["ParkedKeys"] == 120
+    assert app.is_complete("ok")
+    assert app.max_healthy_wait_s < 10
+
+
+@pytest.mark.parametrize("lanes", [0, 1])
+async def test_keys_that_a_release_breaks_are_parked_and_recover(stage, lanes):
+    app, keys = App(stage, bad_data), 5_000 if FULL else 300
+    app.start(lanes)
+    await app.produce(keys / 50, 100, lambda n: f"ok-{n % 50}" if n % 2 else f"bad-{n}")
+    await app.produce(20, 10, lambda n: "ok")
+    assert app.parked == keys
+    await asyncio.gather(app.recovers(900), app.produce(120, 2, lambda n: "ok"))
+    assert app.max_healthy_wait_s < 10
+
+
+async def test_a_record_that_always_times_out_is_parked(stage):
+    app = App(stage, times_out)
+    app.start()
+    await app.produce(150, 5, lambda n: "bad" if n == 20 else f"ok-{n % 9}")
+    await until(lambda: app.is_complete("ok"), 30)
+    assert app.parked == 1
+    assert app.max_healthy_wait_s < 30
+
+
+async def test_redrives_that_time_out_leave_time_for_the_stream(stage):
+    app = App(stage, times_out)
+    app.park(f"bad-{n}" for n in range(30))
+    app.start()
+    await app.produce(200, 5, lambda n: "ok")
+    await until(lambda: app.is_complete("ok"), 10)
+    assert app.max_healthy_wait_s < 10
+
+
+async def test_only_the_tenant_whose_endpoint_is_down_waits(stage):
+    app = App(stage, refused)
+    app.start(4)
+    await app.produce(3_600 if FULL else 60, 20, lambda n: f"{'ok' if n % 5 else 'bad'}-{n % 100}")
+    assert app.parked == 20
+    await app.recovers(3_600)
+    assert app.max_healthy_wait_s < 10
+
+
+@pytest.mark.parametrize("seconds", [2, 21_600 if FULL else 200])
+async def test_a_database_outage_parks_few_keys_and_recovers(stage, seconds):
+    app, keys = App(stage, refused), 700 if FULL else 30
+    app.start(4)
+    await app.produce(1, keys, lambda n: f"bad-{n}")
+    await asyncio.sleep(seconds)
+    assert app.parked <= max(5, 100 * seconds / 3_600)
+    await app.recovers(3_600)
+
+
+@pytest.mark.parametrize("lanes", [0, 1, 4])
+@pytest.mark.parametrize("per_s", [50, 500] if FULL else [50])
+async def test_a_hot_parked_key_drains_while_it_keeps_receiving(stage, per_s, lanes):
+    app = App(stage, bad_data)
+    app.start(lanes)
+    await app.produce(100 if FULL else 10, per_s, lambda n: "bad")
+    assert app.parked == 1
+    app.broken = False
+    producing = asyncio.create_task(app.produce(400, per_s, lambda n: "bad"))
+    await until(lambda: not app.parked, 300)
+    producing.cancel()
+    await app.recovers(20)
+
+
+async def test_a_recoverable_key_does_not_wait_behind_hopeless_ones(stage):
+    app = App(stage, bad_data)
+    app.park(f"bad-{n}" for n in range(1_000 if FULL else 150))
+    app.start()
+    await asyncio.sleep(130)
+    app.park(["recoverable"])
+    await until(lambda: app.is_complete("recoverable"), 300)
+
+
+@pytest.mark.parametrize("lanes", [0, 4])
+async def test_more_parked_keys_than_the_cache_holds_keep_their_order(stage, lanes, monkeypatch):
+    app, keys = App(stage, bad_data), 30_000 if FULL else 400
+    if not FULL:
+        monkeypatch.setattr(lot_client, "PAGE_KEYS", 20)
+        monkeypatch.setattr(parked_keys, "MAX_CACHED_KEYS", 150)
+    app.park(f"bad-{n}" for n in range(0, 2 * keys, 2))
+    app.broken = False
+    subscription = app.start(lanes)
+    for _ in range(keys // 100):
+        await app.produce(1, 200, lambda n: f"ok-{n}" if n % 2 else f"bad-{n}")
+        assert len(subscription._run.parking.client.keys._known) <= parked_keys.MAX_CACHED_KEYS
+    await app.recovers(3_600)
+    assert app.max_healthy_wait_s < 10
+
+
+@pytest.mark.parametrize("lanes", [0, 1, 8])
+async def test_a_record_that_kills_the_process_is_parked_within_five_minutes(stage, lanes):
+    """A new process starts 45 s after each crash."""
+    crashed = asyncio.Event()
+
+    async def kill():
+        await asyncio.sleep(0.002)
+        crashed.set()
+        await asyncio.Future()
+
+    async def supervise():
+        while True:
+            subscription = app.start(lanes)
+            await crashed.wait()
+            await stage.kill(subscription)
+            crashed.clear()
+            await asyncio.sleep(45)
+
+    app = App(stage, kill)
+    supervisor = asyncio.create_task(supervise())
+    await app.produce(4, 100, lambda n: "bad" if n in (255, 256, 390) else f"ok-{n % 20}")
+    await until(lambda: app.parked and app.is_complete("ok"), 290)
+    (key,) = app.store.keys("app")
+    assert key.reason.startswith("ProcessCrashed")
+    assert [int(x.data) for x in app.store.parked("app", key_hash("bad"))] == [255, 256, 390]
+
+    app.park(["ok-parked"])  # Redrives kill the process again, but starve no other key.
+    await app.produce(200, 1, lambda n: "ok")
+    await until(lambda: app.is_complete("ok"), 100)
+    await app.recovers(1_200)
+    supervisor.cancel()
+
+
+async def test_an_unrelated_crash_costs_two_writes_per_second_of_stream(stage):
+    app = App(stage, bad_data)
+    first = app.start()
+    await asyncio.sleep(2)
+    await stage.kill(first)
+    await app.produce(5, 200, lambda n: f"ok-{n}")
+    before = app.lot.open().calls
+    app.start(4)
+    await app.recovers(30)
+    await app.produce(5, 20, lambda n: "ok")
+    assert app.lot.open().calls - before == 1 + 2 * 6
