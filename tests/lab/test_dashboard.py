@@ -203,7 +203,7 @@ def test_a_run_in_virtual_time_fills_its_widgets(assembly: Path, tmp_path: Path)
         for _, values in drawn_lines(widget, metrics)
         if values
     }
-    wanted = ("Arriving", "Read a minute", "Arrival to", "Iterator age", "Fan-out", "GB-seconds")
+    wanted = ("Incoming", "Records read", "Arrival to", "Iterator age", "Fan-out", "GB-seconds")
     assert [each for each in wanted if not any(title.startswith(each) for title in filled)] == []
 
 

@@ -278,7 +278,7 @@ def _problem(error: Mapping[str, Any], kind: Any, below: Mapping[str, Any]) -> s
     known = {each.name: str(each.type) for each in dataclasses.fields(table)}
     if error["type"] == "unexpected_keyword_argument":
         return f"{where}unknown key; valid keys are {', '.join(known)}"
-    found = "off" if error["input"] is None else error["input"]
+    found = "off" if table is Limits and error["input"] is None else error["input"]
     allowed = error["msg"].replace("Input should", "must")
     if table is Limits and "None" in known.get(place[-1], ""):
         allowed += ", or 'off' for no limit"
@@ -317,7 +317,7 @@ def read_service_settings(path: Path) -> ServiceSettings:
 def read_table_file(path: Path, convert: Callable[[object], T]) -> T:
     """Converts the contents of a TOML or JSON file. Raises ``ValueError`` with the file name."""
     try:
-        return convert(read_json(path) if path.suffix == ".json" else read_toml(path))
+        return convert(read_json(path) if path.suffix.lower() == ".json" else read_toml(path))
     except InputError as error:
         raise ValueError(str(error)) from error
     except ValueError as error:
