@@ -33,7 +33,8 @@ SHARE ?= 1
 soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)
 	@$(BIN)/python tools/soak.py --share $(SHARE)
 
-peers: setup ## Test with real databases and third-party consumers (needs Java, Maven, Go, Rust)
+peers: setup ## Test with real databases and third-party consumers (see CONTRIBUTING.md)
+	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m bench.peers.run
 
 rehearse: setup ## Deploy, update and destroy the CDK apps on a local AWS emulator

@@ -50,7 +50,12 @@ RULES = (
         "shardlane",
         (POWERTOOLS,),
         lazily=("boto3", "botocore", "msgspec", "pydantic", "rich", "yaml"),
-        entries=("shardlane", "shardlane.latency", "shardlane.policy", "shardlane.clock"),
+        entries=(
+            "shardlane",
+            "shardlane.measurement.latency",
+            "shardlane.policy",
+            "shardlane.clock",
+        ),
     ),
     Rule("functions", "", ("boto3", "botocore", POWERTOOLS, "shardlane")),
     Rule("cli/shardlane_cli", "shardlane_cli", ("shardlane",), open_world=True),

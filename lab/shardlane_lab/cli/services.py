@@ -10,11 +10,11 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from textwrap import indent
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from shardlane_cli.files import read_json
 from shardlane_cli.text import printable
-from shardlane_lab.cli.dashboard import add_dashboard as add_dashboard
 from shardlane_lab.cli.options import add_app, template
 from shardlane_lab.errors import LabError
 from shardlane_lab.virtual_time import end_task
@@ -218,9 +218,10 @@ def _warn_about_missing_imports(deployed: Template) -> None:
             print(printable(warning), file=sys.stderr, flush=True)
 
 
-def _log_text(line: str) -> str:
+def _log_text(entry: str, prefix: str = "") -> str:
     """Escapes control characters, except the line breaks and tabs of Lambda's log format."""
-    return "\t".join(printable(field, multiline=True) for field in line.split("\t"))
+    fields = entry.replace("\xa0", " ").split("\t")  # the runtime indents with no-break spaces
+    return indent("\t".join(printable(field, multiline=True) for field in fields), prefix)
 
 
 def _options_up(given: argparse.Namespace) -> StackOptions:
@@ -249,7 +250,7 @@ async def _serve(deployed: Template, options: StackOptions, given: argparse.Name
         if given.verbose or not (line.startswith(_OF_THE_SERVICE) or '"_aws"' in line):
             # A program that reads JSON reads nothing else.
             print(
-                f"{function_name}  {_log_text(line)}",
+                _log_text(line, f"{function_name}  "),
                 file=sys.stderr if given.json else None,
                 flush=True,
             )
