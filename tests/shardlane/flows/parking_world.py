@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -15,10 +15,14 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.errors import StoreUnavailable
+from shardlane.parking.keys import Tries
+from shardlane.parking.operations import ReplaceResult, replace_first
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import key_hash
-from tests.shardlane.flows.turns import Actor, Turns
+from tests.shardlane.flows.turns import Actor, Killed, Turns
 from tests.shardlane.parking.hooked_store import hooked
+from tests.shardlane.parking.lots import parked, parked_key
+from tests.shardlane.parking.released_code import released, released_processor, released_store
 from tests.support.entries import FIRST, Context, entry
 
 CONSUMER = "billing"
@@ -43,17 +47,38 @@ class Weather:
     """A redrive dies where it stands."""
     rest: float = 0.0
     """The clock moves past every hold, while nobody redrives."""
+    torn_page: float = 0.0
+    """A read of parked records misses one that was written during the read."""
+    failed_write: float = 0.0
+    """With ``entrypoint``: the function's write after the batch fails."""
+    killer: float = 0.0
+    """A failing record kills its process instead of raising."""
+    replacement: float = 0.0
+    """An operator replaces a key's first record instead of redriving it."""
     redrives: int = 2
     """How many redrivers there are; a number, not a chance."""
 
 
 CALM = Weather()
-STORM = Weather(death=0.01, abandonment=0.01, throttle=0.03, jump=0.02)
-CROWD = Weather(throttle=0.01, redrives=5)
+STORM = Weather(
+    death=0.01,
+    abandonment=0.01,
+    throttle=0.03,
+    jump=0.02,
+    torn_page=0.5,
+    failed_write=0.1,
+    killer=0.3,
+    replacement=0.05,
+)
+CROWD = Weather(throttle=0.01, torn_page=0.5, failed_write=0.1, redrives=5)
 """Many redrivers, but no hold that runs out and no zombie: no two handlers of a key overlap."""
 FIRE = Weather(throttle=0.01, redriver_death=0.02, rest=0.02, redrives=10)
 """Redrives die one after the other, while records of their key keep arriving; nothing else is
 wrong, so that what is handled twice is their doing."""
+
+
+class WriteFailed(Exception):
+    """The function could not write what its handler collected."""
 
 
 @dataclass
@@ -66,7 +91,15 @@ class World:
     records: int = 24
     keys: int = 2
     batch_size: int = 3
-    now_ms: float = 1_000_000.0
+    entrypoint: bool = False
+    """Whether the function is decorated, and writes its effects after the batch."""
+    other_keys: int = 0
+    """Parked keys that are never due. Many of them force lookups, hints and the sweep."""
+    release: str | None = None
+    """An earlier release that serves half of the invocations."""
+    now_ms: float = 1_790_000_000_000.0
+    steps: Counter[str] = field(default_factory=Counter)
+    """How often each store call and each notable step happened."""
     checkpoint: int = 0
     events: list[tuple[str, int]] = field(default_factory=list)
     """("start", "effect" or "end", position) in the order in which they happened."""
@@ -79,9 +112,16 @@ class World:
         poison = self.random.sample(range(self.records), k=self.records // 4)
         self.failures = Counter({position: self.random.choice((1, 1, 3)) for position in poison})
         self._weather = self.weather
-        self._redriving: dict[str, int | None] = {}
-        """Who is in the middle of a redrive, and the last record that it had an effect of."""
+        self._redriving: dict[str, set[int]] = {}
+        """The actors that are in a redrive, with the records whose effects they have made."""
+        self._replaced: set[int] = set()
+        """Replacements that no handler has seen yet."""
+        self._replacements: set[str] = set()
+        never = Tries(9, 10**14, 10**14)
+        for key in map(str, range(self.other_keys)):
+            self.store.park_first(parked_key(key, tries=never), parked(0, key))
         self.seen_by_actors = hooked(self.store, self._around, self._around)
+        self.seen_by_actors.parked = self._read_torn
         lot = ParkingLot(consumer=CONSUMER, store=self.seen_by_actors)
         self._policy = FailurePolicy.park(lot, attempts=1, backoff=Backoff(0, 1, 0))
 
@@ -109,8 +149,8 @@ class World:
                 self._weather = CALM
             assert turns < 20_000, "the history does not end"
         self._weather = CALM
-        for key in self.store.keys(CONSUMER):
-            self.now_ms += HOLD_MS + 1
+        for key in self._parked_keys():
+            self.now_ms += 2 * HOLD_MS
             self._drain(key.key_hash)
 
     def _blow(self) -> None:
@@ -132,23 +172,43 @@ class World:
         """Redrivers die in a redrive, and most where it matters most."""
         if name not in self._redriving:
             return 0
-        position = self._redriving[name]
-        return 40 if position is not None and self._is_parked(position) else 1
+        return 40 if any(map(self._is_parked, self._redriving[name])) else 1
 
-    def _around(self, name: str) -> None:
+    def _happens(self, chance: str) -> bool:
+        happens = self.random.random() < getattr(self._weather, chance)
+        self.steps[chance] += happens
+        return happens
+
+    def _around(self, name: str, unavailable: type[Exception] = StoreUnavailable) -> None:
+        self.steps[name] += 1
         self.turns.pause()
-        if self.random.random() < self._weather.throttle:
-            raise StoreUnavailable(f"{name}: throttled")
+        if self._happens("throttle"):
+            raise unavailable(f"{name}: throttled")
+
+    def _read_torn(self, consumer: str, hash_: str, most: int) -> list[Any]:
+        before = {each.place for each in self.store.parked(consumer, hash_)}
+        self._around("parked")
+        after = self.store.parked(consumer, hash_)
+        page = [each for each in after if each.place in before or not self._happens("torn_page")]
+        self._around("parked")
+        return page[:most]
+
+    def _parked_keys(self) -> list[Any]:
+        hashes = [key_hash(f"k{number}") for number in range(self.keys)]
+        return list(filter(None, self.store.find_keys(CONSUMER, hashes).values()))
 
     # The mapping
 
     def _map(self) -> None:
+        size = self.batch_size
         while self.checkpoint < self.records:
-            upto = min(self.checkpoint + self.batch_size, self.records)
+            upto = min(self.checkpoint + size, self.records)
             answer: list[Any] = []
             invocation = self.turns.spawn("invocation", partial(self._invoke, upto, answer))
             if not self._wait_for(invocation) or not answer:
-                continue  # timed out or died: the same batch again
+                size = max(1, size // 2)  # It timed out or failed, so the batch is bisected.
+                continue
+            size = self.batch_size
             failures = answer[0]["batchItemFailures"]
             if failures:
                 self.checkpoint = (int(failures[0]["itemIdentifier"]) - FIRST) // 7
@@ -165,7 +225,8 @@ class World:
 
     def _invoke(self, upto: int, answer: list[Any]) -> None:
         event = {"Records": [self._entry(each) for each in range(self.checkpoint, upto)]}
-        answer.append(self._processed(event, None))
+        with suppress(WriteFailed):
+            answer.append(self._processed(event, None))
 
     # The consumer function
 
@@ -173,39 +234,85 @@ class World:
         return entry(position, self.key_of[position])
 
     def _processed(self, event: dict[str, Any], context: Any) -> Any:
-        processor = KeyedBatchProcessor(
-            on_failure=self._policy, clock=self, draw=self.random.random
-        )
+        settings = {"clock": self, "draw": self.random.random}
+        if self.release and self.random.random() < 0.5:
+            self.steps[self.release] += 1
+            unavailable = released(self.release, "errors").StoreUnavailable
+            around = partial(self._around, unavailable=unavailable)
+            store = hooked(released_store(self.release, self.store), around, around)
+            processor = released_processor(self.release, store, **settings)
+        else:
+            processor = KeyedBatchProcessor(on_failure=self._policy, **settings)
         processor.metrics = None  # they go to standard output
-        return process_partial_response(
-            event=event, record_handler=self._handle, processor=processor, context=context
-        )
+        if self.entrypoint:
+            return processor.entrypoint(partial(self._collecting, processor))(event, context)
+        return process_partial_response(event, self._handle, processor, context)
 
-    def _handle(self, record: Record) -> None:
-        position = (int(record.sequence_number) - FIRST) // 7
-        self.events.append(("start", position))
+    def _collecting(self, processor: Any, event: dict[str, Any], context: Any) -> Any:
+        # A hold protects the order of a batch's late write, so it must not expire early.
+        is_protected = not (self.weather.jump or self.weather.rest)
+        rows = [] if is_protected or "shardlane" in event["Records"][0] else None
+        handler = partial(self._handle, rows=rows)
+        response = process_partial_response(event, handler, processor, context)
+        for _ in range(self.random.choice((1, 1, 20))):
+            self.turns.pause()
+        if self._happens("failed_write"):
+            raise WriteFailed
+        for record in rows or ():
+            self._affect(record)
+        return response
+
+    def _handle(self, record: Record, rows: list[Record] | None = None) -> None:
+        position = _position(record)
+        self.events.append(("start" if rows is None else "collect", position))
+        self.steps["drained"] += self._actor == "invocation" and self._is_parked(position)
         try:
             for _ in range(self.random.choice((0, 0, 1, 20))):
                 self.turns.pause()
             if self.failures[position] > 0:
                 self.failures[position] -= 1
-                raise RuntimeError("boom")
-            self.events.append(("effect", position))
-            if self._actor in self._redriving:
-                self._redriving[self._actor] = position
+                raise Killed if self._happens("killer") else RuntimeError("boom")
+            if rows is None:
+                self._affect(record)
+            else:
+                rows.append(record)
             self.turns.pause()
         finally:
             self.events.append(("end", position))
+
+    def _affect(self, record: Record) -> None:
+        self.events.append(("effect", _position(record)))
+        self._redriving.get(self._actor, set()).add(_position(record))
+        if record.data == b"replaced":
+            self._replaced.discard(_position(record))
 
     # Redrives
 
     def _redrive_in_a_storm(self) -> None:
         while self._weather is not CALM or self.checkpoint < self.records:
             self.turns.pause()
-            keys = self.store.keys(CONSUMER)
-            if keys:
+            keys = self._parked_keys()
+            if keys and self._happens("replacement"):
+                self._replace(self.random.choice(keys).key_hash)
+            elif keys:
                 with self._noting_its_death():
-                    self._redrive(self.random.choice(keys).key_hash)
+                    self._redrive(self.random.choice([None, *(key.key_hash for key in keys)]))
+            elif self.checkpoint == self.records:
+                return
+
+    def _replace(self, hash_: str) -> None:
+        def note(call: str) -> None:
+            if call == "overwrite" and (now := self.store.occupant(head)) and now.replaced_ms:
+                if now.rev not in self._replacements:
+                    self._replaced.add(_position(head))
+                self._replacements.add(now.rev)
+            self.turns.pause()
+
+        for head in self.store.parked(CONSUMER, hash_, 1):
+            if not head.replaced_ms:
+                store = hooked(self.store, lambda call: self.turns.pause(), note)
+                result = replace_first(store, head, b"replaced", clock=self)
+                self.steps["replaced"] += result is ReplaceResult.REPLACED
 
     @property
     def _actor(self) -> str:
@@ -216,17 +323,15 @@ class World:
     def _noting_its_death(self) -> Iterator[None]:
         """Around one redrive: what had its effect and is still in the lot when it ends in the
         middle will be handled once more."""
-        self._redriving[self._actor] = None
+        self._redriving[self._actor] = set()
         try:
             yield
         finally:
-            position = self._redriving.pop(self._actor)
-            if position is not None and self._is_parked(position):
-                self.cut_short[position] += 1
+            self.cut_short.update(filter(self._is_parked, self._redriving.pop(self._actor)))
 
     def _is_parked(self, position: int) -> bool:
         lot = self.store.parked(CONSUMER, key_hash(self.key_of[position]))
-        return any((int(each.sequence_number) - FIRST) // 7 == position for each in lot)
+        return any(_position(each) == position for each in lot)
 
     def _drain(self, hash_: str) -> None:
         def drain() -> None:
@@ -239,8 +344,9 @@ class World:
             turns += 1
             assert turns < 20_000, "a key is never redriven to its end"
 
-    def _redrive(self, hash_: str) -> None:
-        self._processed(redrive_event([hash_]), Context(TIMEOUT_MS))
+    def _redrive(self, hash_: str | None) -> None:
+        """Without a hash this is the schedule's run."""
+        self._processed(redrive_event(hash_ and [hash_]), Context(TIMEOUT_MS))
 
     # The contract
 
@@ -251,7 +357,9 @@ class World:
         lost = sorted(set(range(self.records)) - set(handled))
         if lost:
             yield f"{lost} were never handled"
-        if self.store.keys(CONSUMER):
+        if self._replaced:
+            yield f"the replacements of {sorted(self._replaced)} were never handled"
+        if self._parked_keys():
             yield "a key stayed quarantined"
         for key in set(self.key_of):
             if self.store.parked(CONSUMER, key_hash(key)):
@@ -278,7 +386,7 @@ class World:
         for kind, position in self.events:
             if kind == "effect":
                 handled.add(position)
-            elif kind == "start":
+            if kind in ("start", "effect"):
                 key = self.key_of[position]
                 before = {each for each in range(position) if self.key_of[each] == key}
                 if not before <= handled:
@@ -287,9 +395,21 @@ class World:
     def _overlapping(self) -> Iterator[str]:
         running: Counter[str] = Counter()
         for kind, position in self.events:
-            running[self.key_of[position]] += {"start": 1, "effect": 0, "end": -1}[kind]
+            running[self.key_of[position]] += {"start": 1, "collect": 1, "effect": 0, "end": -1}[
+                kind
+            ]
             if running[self.key_of[position]] > 1:
                 yield f"{position} ran while another record of its key did"
+
+
+def _position(record: Any) -> int:
+    return (int(record.sequence_number) - FIRST) // 7
+
+
+def varied(seed: int, store: Any, weather: Weather) -> World:
+    """Return a world whose function and lot size also depend on the seed."""
+    other_keys = 150 if seed % 4 >= 2 else 0
+    return World(Random(seed), store, weather, entrypoint=seed % 2 == 1, other_keys=other_keys)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ out: the delivery contract holds in all of them, and not without any one of its 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -21,7 +22,9 @@ from tests.shardlane.flows.parking_world import (
     Weather,
     World,
     played,
+    varied,
 )
+from tests.shardlane.histories import bugs
 
 
 def history(seed: int, weather: Weather, store: Any = None, *, records: int = 24) -> list[str]:
@@ -35,22 +38,37 @@ def quiet(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_in_a_storm_no_promise_is_broken(seed: int) -> None:
-    assert history(seed, STORM) == []
+@pytest.mark.parametrize(
+    ("weather", "expected"),
+    [(STORM, "killer replaced count_attempt"), (CROWD, "torn_page")],
+    ids=["storm", "crowd"],
+)
+def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
+    steps = Counter()
+    for seed in range(32):
+        world = varied(seed, MemoryParkingStore(), weather)
+        with played(world) as broken:
+            assert broken == [], f"seed {seed}"
+        steps += world.steps
+    for step in (*expected.split(), "failed_write", "drained", "hints", "find_keys", "lift"):
+        assert steps[step], f"no history includes {step}"
 
 
-def test_redrives_that_die_repeat_that_one_record_and_no_other() -> None:
-    worlds = [World(Random(seed), MemoryParkingStore(), FIRE) for seed in range(20)]
+@pytest.mark.parametrize("seed", range(4))
+def test_the_previous_release_runs_beside_this_one(seed, dynamodb):
+    weather = (STORM, CROWD)[seed % 2]
+    world = World(Random(seed), dynamodb, weather, records=10, release="1c19683")
+    with played(world) as broken:
+        assert broken == []
+    assert world.steps["1c19683"]
+
+
+def test_redrives_that_die_repeat_only_the_records_that_they_had_not_deleted() -> None:
+    worlds = [varied(seed, MemoryParkingStore(), FIRE) for seed in range(20)]
     for seed, world in enumerate(worlds):
         with played(world) as broken:
             assert broken == [], f"seed {seed}"
     assert sum(sum(world.cut_short.values()) for world in worlds) >= 3, "it says little"
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_in_a_crowd_no_promise_is_broken(seed: int) -> None:
-    assert history(seed, CROWD) == []
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -95,8 +113,7 @@ class ParksBehindNoGate(MemoryParkingStore):
     def park_behind(self, consumer: str, hash_: str, records: Any, owner: Any = None) -> Behind:
         answer = super().park_behind(consumer, hash_, records, owner)
         if answer.lifted:
-            lot = self._lots.setdefault((consumer, hash_), {})
-            lot |= {record.place: record for record in records}
+            self._lots[consumer, hash_].update({record.place: record for record in records})
             return Behind()
         return answer
 
@@ -118,15 +135,8 @@ def test_a_store_without_one_condition_is_caught(
     assert _caught(lambda seed: history(seed, weather, store()))
 
 
-class Deaf(set[str]):
-    """A set of keys that nobody can be added to."""
-
-    def add(self, key: str) -> None: ...
-
-
 def test_forgetting_to_mark_a_key_as_quarantined_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = desk.OpenLot.parked_keys
-    monkeypatch.setattr(desk.OpenLot, "parked_keys", lambda self: Deaf(real(self)))
+    bugs.forgets_that_it_quarantined_a_key(monkeypatch)
     assert _caught(lambda seed: history(seed, STORM))
 
 
@@ -147,14 +157,19 @@ def test_a_redrive_that_forgets_to_remove_is_caught(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(
         MemoryParkingStore,
         "remove",
-        lambda self, record: True if next(calls) % 4 == 3 else real(self, record),
+        lambda self, *records: next(calls) % 4 == 3 or real(self, *records),
     )
     assert _caught(lambda seed: history(seed, FIRE))
 
 
 def test_starting_without_the_quarantine_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(desk.OpenLot, "parked_keys", lambda self: set())
+    bugs.does_not_read_the_quarantine(monkeypatch)
     assert _caught(lambda seed: history(seed, STORM))
+
+
+def test_reading_a_page_only_once_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardlane.parking.hold.takewhile", lambda agrees, page: page)
+    assert _caught(lambda seed: history(seed, CROWD))
 
 
 def _caught(play: Callable[[int], list[str]]) -> bool:

@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from shardlane import policy, processor, workers
+from shardlane import aggregate, policy, processor, workers
 from shardlane.batch import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.event import EventRecords
-from shardlane.parking.lot import OpenLot, Settled
+from shardlane.parking.lot import Lookup, OpenLot, Settled
 from shardlane.parking.redrive import Redrive
 from shardlane.parking.stores import MemoryParkingStore, ParkedKey
 from shardlane.policy import Action, Verdict
 from shardlane.processor import KeyedBatchProcessor
 from shardlane.schedule import Schedule
-from shardlane.settlement import FailingKeys, Settlement
+from shardlane.settlement import Settlement
 from tests.shardlane.histories.sandbox import Killed
 
 Bug = Callable[[pytest.MonkeyPatch], None]
@@ -95,16 +95,16 @@ def reports_failures_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def starts_although_the_quarantine_is_unknown(patch: pytest.MonkeyPatch) -> None:
-    def careless(batch: Batch, of: OpenLot) -> bool:
+    def careless(batch: Batch, *_: Any) -> bool:
         with suppress(StoreUnavailable):
-            batch.settlement.parked_keys = of.parked_keys()
+            batch.settlement.look_up(batch.records.keys)
         return True
 
-    patch.setattr(processor, "_knows_parked_keys", careless)
+    patch.setattr(Batch, "look_up_parked_keys", careless)
 
 
 def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OpenLot, "parked_keys", lambda self: set())
+    patch.setattr(OpenLot, "first_page", lambda *_: Lookup({}, truncated=False))
 
 
 class _Deaf(set[str]):
@@ -114,8 +114,14 @@ class _Deaf(set[str]):
 
 
 def forgets_that_it_quarantined_a_key(patch: pytest.MonkeyPatch) -> None:
-    real = OpenLot.parked_keys
-    patch.setattr(OpenLot, "parked_keys", lambda self: _Deaf(real(self)))
+    look_up = Settlement.look_up
+
+    def deaf(self: Settlement, keys: Any) -> Lookup:
+        found = look_up(self, keys)
+        self.parked_keys = _Deaf(self.parked_keys)
+        return found
+
+    patch.setattr(Settlement, "look_up", deaf)
 
 
 def what_cannot_be_parked_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
@@ -138,7 +144,7 @@ def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> No
 def an_overrun_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
     """A handler that is still running at the margin is taken for done."""
 
-    def settled(self: Batch) -> None:
+    def settled(self: Batch, *_: Any) -> None:
         for position in self._running:
             self.schedule.settle(position)
 
@@ -146,38 +152,24 @@ def an_overrun_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_end_of_the_process_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
-    real = workers.attempt
-
-    def swallowing(call: Any, record: Any) -> Exception | None:
-        try:
-            return real(call, record)
-        except Killed:
-            return None
-
-    patch.setattr(workers, "attempt", swallowing)
+    real = workers.failure
+    patch.setattr(workers, "failure", lambda error: None if type(error) is Killed else real(error))
 
 
 def an_aggregate_is_its_first_record(patch: pytest.MonkeyPatch) -> None:
-    unpack = EventRecords._unpack_last
-
-    def first_only(self: EventRecords) -> None:
-        before = len(self.keys)
-        unpack(self)
-        for column in (self.keys, self.sequence_numbers, self._sources):
-            del column[before:]
-
-    patch.setattr(EventRecords, "_unpack_last", first_only)
+    unpack = aggregate.unpack
+    patch.setattr(aggregate, "unpack", lambda data: (inner := unpack(data)) and inner[:1])
 
 
 def an_aggregates_records_share_its_outer_key(patch: pytest.MonkeyPatch) -> None:
-    unpack = EventRecords._unpack_last
+    unpack = EventRecords._unpack
 
-    def outer_key(self: EventRecords) -> None:
-        before, key = len(self.keys) - 1, self.keys[-1]
-        unpack(self)
-        self.keys[before:] = [key] * (len(self.keys) - before)
+    def outer_key(self: EventRecords, entry: Any) -> bool:
+        before, is_aggregate = len(self.keys), unpack(self, entry)
+        self.keys[before:] = [entry["kinesis"]["partitionKey"]] * (len(self.keys) - before)
+        return is_aggregate
 
-    patch.setattr(EventRecords, "_unpack_last", outer_key)
+    patch.setattr(EventRecords, "_unpack", outer_key)
 
 
 def a_failure_that_stops_is_dropped(patch: pytest.MonkeyPatch) -> None:
@@ -196,7 +188,7 @@ def drops_are_not_counted(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FailingKeys, "admits", lambda self, key: True)
+    patch.setattr(Settlement, "_admits_new_key", lambda *_: True)
 
 
 def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:
@@ -217,7 +209,7 @@ def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_redrive_skips_what_fails(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Redrive, "_failed", lambda self, key, head, reason: self._remove(head))
+    patch.setattr(Redrive, "_drops", lambda *_: True)
 
 
 def a_redrive_is_taken_for_a_batch(patch: pytest.MonkeyPatch) -> None:
@@ -231,7 +223,7 @@ def parks_behind_without_a_gate(patch: pytest.MonkeyPatch) -> None:
 
 def a_failed_way_ends_as_handled(patch: pytest.MonkeyPatch) -> None:
     """After the last attempt under a policy that parks, nothing is asked of the lot."""
-    patch.setattr(Settlement, "_park", lambda self, record, verdict, attempts: verdict)
+    patch.setattr(Settlement, "_park", lambda self, record, verdict, *_: verdict)
 
 
 BUGS: tuple[Bug, ...] = (

@@ -29,10 +29,10 @@ from shardlane import (
     Park,
     ParkingLot,
     Record,
+    is_redrive,
 )
 from shardlane.errors import RedriveRefused, StoreUnavailable
 from shardlane.policy import OnFailure
-from shardlane.processor import asks_for_redrive
 from tests.shardlane.histories.history import Call, Policy, Setting
 from tests.shardlane.histories.ledger import Ledger, payloads
 from tests.shardlane.histories.sandbox import Killed, Sandbox
@@ -122,16 +122,19 @@ class Function:
 
     def _respond(self, event: dict[str, Any], sandbox: Sandbox, processor: Any) -> tuple[Any, int]:
         """The response, and how many records the processor counts as dropped."""
-        timeless = self._timeless and not asks_for_redrive(event["Records"])
-        context: Any = None if timeless or self._kind == "powertools" else sandbox
-        response = process_partial_response(
-            event=event,
-            record_handler=self._handler(),
-            processor=processor,
-            context=context,
-        )
-        ours = self._kind == "ours"
-        return response, processor.outcome.dropped if ours else 0
+        if self._kind == "powertools":
+            return process_partial_response(event, self._handler(), processor), 0
+        drops = []
+
+        def function(event: dict[str, Any], context: Any) -> Any:
+            response = process_partial_response(event, self._handler(), processor, context)
+            drops.append(processor.outcome.dropped)
+            return response
+
+        if self._world.setting.entrypoint:
+            function = processor.entrypoint(function)
+        response = function(event, sandbox)
+        return response, 0 if is_redrive(event) else drops[0]
 
     def _handler(self) -> Callable[[Any], Any]:
         if self._kind == "powertools":
@@ -144,9 +147,7 @@ class Function:
         world = self._world
         setting = world.setting
         # On real threads nothing moves the clock while all of them wait.
-        drops = setting.handler == "plain" and setting.policy.does("drop")
-        on_threads = setting.handler == "threads" or (drops and not self._timeless)
-        backoff = Backoff(0, 1, 0) if on_threads else Backoff(100, 2, 400)
+        backoff = Backoff(0, 1, 0) if setting.handler == "threads" else Backoff(100, 2, 400)
         processor = KeyedBatchProcessor(
             workers=1 if setting.handler == "plain" else setting.workers,
             on_failure=on_failure(setting.policy, world.lot, backoff),
@@ -155,14 +156,8 @@ class Function:
             logger=_silent,
         )
         processor.metrics = None  # they go to standard output
-        processor._loop = sandbox.loop  # type: ignore[assignment]
+        processor._runner.loop = sandbox.loop
         return processor
-
-    @property
-    def _timeless(self) -> bool:
-        """A plain handler under a policy that parks would run on a real thread if it had a
-        time-out."""
-        return self._world.setting.handler == "plain" and self._world.setting.policy.does("park")
 
     # Handlers
 

@@ -91,6 +91,7 @@ class Setting:
     policy: Policy = field(default_factory=Policy)
     handler: Literal["plain", "async", "threads"] = "plain"
     """``threads``: a plain one on real threads, whose order is the machine's and not the seed's."""
+    entrypoint: bool = False
     workers: int = 1
     """Of async handlers and threads; a plain one runs on its own."""
 
@@ -152,6 +153,7 @@ def _setting(random: Random, seed: int) -> Setting:
         timeout_s=[random.choice([3.0, 6.0]) for _ in range(5)][-1],
         policy=_policy(random),
         handler=random.choice(["plain", "async"]),
+        entrypoint=Random(f"{seed}/entrypoint").random() < 0.5,
         workers=random.choice([1, 2, 4]),
     )
 

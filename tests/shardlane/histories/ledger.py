@@ -125,7 +125,7 @@ class Ledger:
             note.by_hand.add(self.records[number].key)
         if failure == "drop" or self._drops(note, number, failure):
             note.given_up_on.add(number)
-            if not note.from_mapping:
+            if self._is_parked(number):
                 self.dropped_by_hand(number)  # a redrive logs it, and takes it from the lot at once
 
     def dropped_by_hand(self, number: int) -> None:
@@ -217,7 +217,7 @@ class Ledger:
 
     def _drops(self, note: InvocationNote, number: int, failure: Call) -> bool:
         """Whether the policy drops the record now; a redrive tries once."""
-        attempts = self._policy.attempts if note.from_mapping else 1
+        attempts = 1 if self._is_parked(number) else self._policy.attempts
         final = failure == "hang" or note.failures[number] >= attempts
         return final and failure != "park" and self._policy.of(failure) == "drop"
 

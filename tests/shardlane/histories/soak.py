@@ -10,10 +10,9 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable
-from random import Random
 
 from shardlane.parking.stores import MemoryParkingStore
-from tests.shardlane.flows.parking_world import CROWD, FIRE, STORM, World, played
+from tests.shardlane.flows.parking_world import CROWD, FIRE, STORM, played, varied
 from tests.shardlane.histories.history import drawn
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import play
@@ -34,7 +33,7 @@ def redrives_break(seed: int) -> bool:
 def broken_redrives(seed: int) -> list[str]:
     """By turns in a storm, under fire and in a crowd."""
     weather = (STORM, FIRE, CROWD)[seed % 3]
-    with played(World(Random(seed), MemoryParkingStore(), weather)) as broken:
+    with played(varied(seed, MemoryParkingStore(), weather)) as broken:
         return broken
 
 

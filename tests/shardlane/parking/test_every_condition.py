@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
-from shardlane import processor
+from shardlane import credit, settlement
 from shardlane.batch import Batch
-from shardlane.errors import StoreUnavailable
-from shardlane.parking import lot
+from shardlane.parking import hold, selection
 from shardlane.parking import redrive as redriving
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
+from shardlane.parking.records import Parked
 from shardlane.parking.redrive import Redrive
+from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import First, MemoryParkingStore, Tries
 from shardlane.policy import Action, Policies, Verdict
-from shardlane.settlement import FailingKeys, Settlement
+from shardlane.settlement import Settlement
+from tests.shardlane.histories import bugs
 from tests.shardlane.parking import test_dynamodb_parking as on_dynamodb
 from tests.shardlane.parking import test_lot as on_the_lot
+from tests.shardlane.parking import test_operations as operations
 from tests.shardlane.parking import test_processor_parking as in_the_processor
 from tests.shardlane.parking import test_redrive as in_a_redrive
+from tests.shardlane.parking import test_rules as rules
 from tests.shardlane.parking import test_store_contract as contract
 from tests.shardlane.parking.lots import parked, parked_key
 
@@ -101,6 +105,12 @@ def version_stays(request: dict[str, Any]) -> None:
         if "Update" in write:
             write["Update"]["UpdateExpression"] = "ADD n :count"
             del write["Update"]["ExpressionAttributeValues"][":one"]
+
+
+def any_revision_is_deleted(request: dict[str, Any]) -> None:
+    for write in request["TransactItems"]:
+        if "Delete" in write:
+            write["Delete"]["ConditionExpression"] += f" OR {TRUE}"
 
 
 def no_owner_check(request: dict[str, Any]) -> None:
@@ -203,6 +213,18 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
         contract.test_remove_does_not_delete_what_was_parked_since,
         held,
     ),
+    "remove: a page as it was read": (
+        "transact_write_items",
+        any_revision_is_deleted,
+        contract.test_a_page_is_removed_as_a_whole_or_not_at_all,
+        with_alice,
+    ),
+    "overwrite: of what was read": (
+        "put_item",
+        condition("rev = :rev", f"rev = :rev OR {TRUE}"),
+        contract.test_overwrite_replaces_only_the_revision_that_was_read,
+        with_alice,
+    ),
     "note_failure: of what was read": (
         "update_item",
         condition("rev = :rev", f"(rev = :rev OR {TRUE})"),
@@ -211,7 +233,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     ),
     "release: who gives the hold up has it": (
         "update_item",
-        condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="REMOVE"),
+        condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="REMOVE holder"),
         contract.test_a_hold_is_given_up_by_who_has_it,
         held,
     ),
@@ -229,7 +251,10 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
 def test_on_a_table_the_contract_fails_without(name: str, dynamodb: DynamoDBParkingStore) -> None:
     operation, change, proof, prepared = STORE_CONDITIONS[name]
     store = prepared(dynamodb)
-    client, dynamodb._table.client = dynamodb._table.client, Loose(dynamodb._table.client, operation, change)
+    client, dynamodb._table.client = (
+        dynamodb._table.client,
+        Loose(dynamodb._table.client, operation, change),
+    )
     try:
         with pytest.raises((AssertionError, KeyError)):
             proof(store)
@@ -283,6 +308,8 @@ IN_MEMORY: dict[str, tuple[str, Callable[..., Any]]] = {
     "lift: nothing was parked since": ("_is_at", _yes),
     "extend: who extends holds the key": ("_change", _forced),
     "remove: it deletes what was read": ("_is_same", _is_there),
+    "remove: a page as it was read": ("_is_same", _is_there),
+    "overwrite: of what was read": ("_is_same", _is_there),
     "note_failure: of what was read": ("_is_same", _is_there),
     "release: who gives the hold up has it": ("_change", _forced),
     "reschedule: nobody tried the key since": ("_is_untried", _yes),
@@ -317,7 +344,10 @@ def test_reading_one_page_of_parked_keys_is_caught(dynamodb: DynamoDBParkingStor
                 return method
             return lambda **request: {"Items": method(**request)["Items"]}
 
-    client, dynamodb._table.client = dynamodb._table.client, OnePage(dynamodb._table.client, "", one_page)
+    client, dynamodb._table.client = (
+        dynamodb._table.client,
+        OnePage(dynamodb._table.client, "", one_page),
+    )
     try:
         with pytest.raises(AssertionError):
             contract.test_every_page_of_parked_keys_is_read(dynamodb)
@@ -343,32 +373,8 @@ INLINE = in_the_processor.Driver("inline")
 Removal = Callable[[pytest.MonkeyPatch], None]
 
 
-class _Deaf(set[str]):
-    """A set of keys that nobody can be added to."""
-
-    def add(self, key: str) -> None: ...
-
-
-def starts_without_reading(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OpenLot, "parked_keys", lambda self: set())
-
-
-def starts_after_a_failed_read(patch: pytest.MonkeyPatch) -> None:
-    def careless(batch: Batch, of: OpenLot) -> bool:
-        with suppress(StoreUnavailable):
-            batch.settlement.parked_keys = of.parked_keys()
-        return True
-
-    patch.setattr(processor, "_knows_parked_keys", careless)
-
-
 def gives_up_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lot.Patience, "__call__", lambda self, call, **_: call())
-
-
-def forgets_to_mark_the_key(patch: pytest.MonkeyPatch) -> None:
-    real = OpenLot.parked_keys
-    patch.setattr(OpenLot, "parked_keys", lambda self: _Deaf(real(self)))
+    patch.setattr(StoreRetries, "__call__", lambda self, call, **_: call())
 
 
 def gate_exists_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
@@ -385,7 +391,7 @@ def replays_end_it(patch: pytest.MonkeyPatch) -> None:
     real = OpenLot.park_behind
 
     def careless(self: OpenLot, records: Any, *more: Any) -> Settled:
-        store = self._store
+        store = self.store
 
         class Once:
             def __getattr__(self, name: str) -> Any:
@@ -394,11 +400,11 @@ def replays_end_it(patch: pytest.MonkeyPatch) -> None:
             def park_behind(self, *args: Any) -> Any:
                 return store.park_behind(*args)._replace(already_parked=())
 
-        self._store = Once()
+        self.store = Once()
         try:
             return real(self, records, *more)
         finally:
-            self._store = store
+            self.store = store
 
     patch.setattr(OpenLot, "park_behind", careless)
 
@@ -424,25 +430,12 @@ def parked_out_of_order(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OpenLot, "park_behind", last_only)
 
 
-def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(FailingKeys, "admits", lambda self, key: True)
-
-
 def any_number_may_be_quarantined(patch: pytest.MonkeyPatch) -> None:
-    unless_too_many_fail = Settlement._unless_too_many_fail
-
-    def unbounded(self: Settlement, key: str, verdict: Any) -> Any:
-        parked_keys, self.parked_keys = self.parked_keys, set()
-        try:
-            return unless_too_many_fail(self, key, verdict)
-        finally:
-            self.parked_keys = parked_keys
-
-    patch.setattr(Settlement, "_unless_too_many_fail", unbounded)
+    patch.setattr(Settlement, "_recount", lambda self, limit: setattr(self, "_table_count", 0))
 
 
 def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Batch, "finish_overrun", lambda self: None)
+    patch.setattr(Batch, "finish_overrun", lambda *_: None)
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
@@ -459,11 +452,11 @@ def inline(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:
 
 CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
     "the parked keys are read first": (
-        starts_without_reading,
+        bugs.does_not_read_the_quarantine,
         with_memory(in_the_processor.test_a_quarantined_key_is_not_handled),
     ),
     "if they cannot be read, nothing starts": (
-        starts_after_a_failed_read,
+        bugs.starts_although_the_quarantine_is_unknown,
         lambda patch: (
             in_the_processor.test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before()
         ),
@@ -475,7 +468,7 @@ CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
         ),
     ),
     "a record that is in the lot already marks its key": (
-        forgets_to_mark_the_key,
+        bugs.forgets_that_it_quarantined_a_key,
         inline(in_the_processor.test_a_record_that_is_in_the_lot_already_quarantines_its_key),
     ),
     "a key that somebody else parked: behind it": (
@@ -495,10 +488,6 @@ CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
         lambda patch: (
             on_the_lot.test_a_transaction_takes_as_many_bytes_as_fit_and_at_least_one_record()
         ),
-    ),
-    "the breaker": (
-        the_breaker_never_opens,
-        with_memory(in_the_processor.test_an_outage_parks_no_more_than_the_breaker_lets),
     ),
     "the bound on quarantined keys": (
         any_number_may_be_quarantined,
@@ -564,6 +553,7 @@ def no_records(*_: Any, **more: Any) -> dict[str, Any]:
 
 
 _LIFT, _ACQUIRE = MemoryParkingStore.lift, MemoryParkingStore.acquire
+_SPEND, _PARK_FIRST = credit.Credit.spend, OpenLot.park_first
 
 REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
     "the hold outlasts the time-out": (
@@ -577,7 +567,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         "lift",
         lifts_at_the_version_of_now,
         lambda: in_a_redrive.test_a_record_parked_behind_at_the_last_moment_is_redriven_too(
-            "after parked"
+            "after remove"
         ),
     ),
     "lifting compares the version": (
@@ -592,7 +582,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         MemoryParkingStore,
         "extend",
         for_ever(lambda self, found, until_ms: found),
-        lambda: in_a_redrive.test_who_lost_the_hold_stops("extend"),
+        in_a_redrive.test_a_long_run_renews_its_hold_and_stops_if_it_is_lost,
     ),
     "what was handled leaves the lot": (
         MemoryParkingStore,
@@ -622,7 +612,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         Tries,
         "is_due",
         _yes,
-        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day,
+        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day,
     ),
     "the attempt counts before the handler starts": (
         MemoryParkingStore,
@@ -633,32 +623,135 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
     "the record's own policy applies": (
         Policies,
         "judge",
-        lambda *_: Verdict(Action.PARK, "as every record"),
+        lambda *_, **__: Verdict(Action.PARK, "as every record"),
         in_a_redrive.test_its_own_policy_may_drop_a_record,
     ),
     "a record needs half of the time-out": (
         Redrive,
-        "may_start",
-        property(lambda self: _yes, lambda self, asked: None),
+        "_has_time",
+        _yes,
         in_a_redrive.test_a_record_starts_only_while_half_of_the_time_out_is_left,
     ),
-    "three failing keys end a run": (
-        redriving,
-        "MOST_FAILING",
-        1_000,
-        in_a_redrive.test_three_keys_that_fail_in_a_row_end_a_run,
+    "keys beyond the first page are looked up": (
+        OpenLot,
+        "find",
+        lambda *_: {},
+        rules.test_a_batch_finds_its_parked_keys_among_many,
     ),
-    "one success makes the others due": (
+    "a replay has the same payload": (
+        Parked,
+        "is_replay_of",
+        _yes,
+        rules.test_another_payload_in_the_same_place_is_not_a_replay,
+    ),
+    "parking needs credit": (
+        credit.Credit,
+        "spend",
+        lambda *_, **__: True,
+        rules.test_an_outage_parks_few_keys_in_an_hour,
+    ),
+    "time earns credit": (
+        credit,
+        "FIRST_INTERVAL_S",
+        1e9,
+        rules.test_an_outage_parks_few_keys_in_an_hour,
+    ),
+    "the interval grows": (
+        credit,
+        "MAX_INTERVAL_S",
+        10,
+        rules.test_an_outage_parks_few_keys_in_an_hour,
+    ),
+    "successes earn credit": (credit.Credit, "handled", _no, rules.test_successes_pay_for_parking),
+    "successes pay in advance": (
+        credit.Credit,
+        "retrying",
+        _no,
+        rules.test_successes_between_attempts_pay_for_parking,
+    ),
+    "time does not pay for drops": (
+        credit.Credit,
+        "spend",
+        lambda *args, outage, reversible: _SPEND(*args, outage=outage, reversible=True),
+        rules.test_time_never_pays_for_dropping,
+    ),
+    "new keys have hints": (
+        MemoryParkingStore,
+        "hints",
+        lambda *_: [],
+        rules.test_a_new_key_is_tried_before_many_slow_hopeless_ones,
+    ),
+    "the sweep continues from its cursor": (
+        MemoryParkingStore,
+        "save_sweep_state",
+        _no,
+        rules.test_the_sweep_reaches_every_key_without_hints,
+    ),
+    "a success has similar keys tried early": (
+        ParkedKey,
+        "may_retry_early",
+        _no,
+        rules.test_one_success_recovers_its_error_class_over_several_runs,
+    ),
+    "three failures end the early attempts": (
+        selection.Selection,
+        "failed",
+        _no,
+        rules.test_early_attempts_stop_after_three_failures,
+    ),
+    "a suspect key runs alone": (
         Redrive,
-        "_try_others_sooner",
-        lambda *_: None,
-        in_a_redrive.test_one_success_makes_every_key_due_at_once,
+        "_is_suspect",
+        _no,
+        rules.test_a_process_killer_does_not_starve_the_keys_that_shared_its_claim,
+    ),
+    "a suspect key runs record by record": (
+        Redrive,
+        "_needs_isolation",
+        _no,
+        rules.test_after_a_crash_records_are_deleted_one_at_a_time,
+    ),
+    "a batch drains more than it parks": (
+        settlement,
+        "DRAIN_FACTOR",
+        1,
+        rules.test_a_flowing_key_is_drained_by_its_own_batches,
+    ),
+    "attempts are counted": (
+        MemoryParkingStore,
+        "count_attempt",
+        lambda *_: 1,
+        rules.test_a_late_lone_record_is_parked_after_two_crashes,
+    ),
+    "an attempt that ends is cleared": (
+        MemoryParkingStore,
+        "clear_attempts",
+        _no,
+        rules.test_attempts_that_end_are_not_taken_for_crashes,
+    ),
+    "a page is confirmed by an earlier read": (
+        hold,
+        "takewhile",
+        lambda agrees, page: page,
+        lambda: rules.test_a_page_that_misses_an_earlier_record_keeps_the_order(2),
+    ),
+    "a key is held until the function returns": (
+        OpenLot,
+        "park_first",
+        lambda *args: _PARK_FIRST(*args[:5]),
+        rules.test_a_redrive_does_not_overtake_a_record_whose_write_failed,
+    ),
+    "a replacement needs the hold": (
+        ParkedKey,
+        "is_held",
+        _no,
+        operations.test_a_running_redrive_excludes_a_replacement,
     ),
     "a key rests after a day": (
         Tries,
         "rests",
         False,
-        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_rests_after_a_day,
+        in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day,
     ),
 }
 """Condition → what is changed, into what, and the test that fails."""
@@ -668,6 +761,6 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
 def test_a_redrives_test_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     where, attribute, instead, proof = REDRIVE_CONDITIONS[name]
     proof()
-    monkeypatch.setattr(where, attribute, instead, raising=False)
+    monkeypatch.setattr(where, attribute, instead)
     with pytest.raises((AssertionError, UnexpectedBatchTypeError)):
         proof()
