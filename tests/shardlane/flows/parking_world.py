@@ -185,7 +185,7 @@ class World:
         if self._happens("throttle"):
             raise unavailable(f"{name}: throttled")
 
-    def _read_torn(self, consumer: str, hash_: str, most: int) -> list[Any]:
+    def _read_torn(self, consumer: str, hash_: str, most: int, *_: Any) -> list[Any]:
         before = {each.place for each in self.store.parked(consumer, hash_)}
         self._around("parked")
         after = self.store.parked(consumer, hash_)
@@ -417,8 +417,9 @@ def played(world: World) -> Iterator[list[str]]:
     """Plays a history and gives what it broke; no thread is left behind."""
     try:
         world.run()
-        yield list(world.broken_promises())
+        broken = list(world.broken_promises())
     except AssertionError as endless:
-        yield [str(endless)]
+        broken = [str(endless)]
     finally:
         world.turns.end()
+    yield broken

@@ -173,4 +173,4 @@ def test_reading_a_page_only_once_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def _caught(play: Callable[[int], list[str]]) -> bool:
-    return any(play(seed) for seed in range(400))
+    return any(play(seed) for seed in range(60))

@@ -294,11 +294,11 @@ def test_a_key_that_fails_again_stops_flowing():
     assert len(calls) == 1
 
 
-def test_a_key_with_a_large_backlog_is_retried_every_two_minutes():
+def test_a_key_with_a_large_backlog_is_retried_every_minute():
     billing = Billing(lot_with(*range(1_000)), broken)
     billing.minutes(70)
     billing.handler = lambda record: None
-    billing.minutes(2)
+    billing.minutes()
     assert not parked_names(billing)
 
 

@@ -91,6 +91,15 @@ def test_a_throttled_transaction_shrinks(dynamodb):
     assert billing.handled == [("alice", position) for position in range(9)]
 
 
+def test_a_page_that_ends_at_its_size_limit_is_not_the_last(dynamodb):
+    billing = Billing(dynamodb, broken)
+    billing.invoke({"Records": [entry(position, "alice", b"x" * 300_000) for position in range(7)]})
+    assert len(dynamodb.parked(CONSUMER, ALICE, max_bytes=500_000)) < 7
+    billing.handler = lambda record: None
+    billing.redrive()
+    assert billing.handled == [("alice", position) for position in range(7)]
+
+
 def test_parts_that_could_not_be_deleted_are_deleted_with_the_next_record(dynamodb):
     class Busy(Proxy):
         def delete_item(self, **request):

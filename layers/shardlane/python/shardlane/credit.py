@@ -72,7 +72,8 @@ class Credit:
                 self._granted -= cost
             elif reversible and now_s >= self._next_grant_s:
                 self._granted = SUCCESS - cost
-                self._interval_s = min(MAX_INTERVAL_S, 2 * self._interval_s)
+                if outage:
+                    self._interval_s = min(MAX_INTERVAL_S, 2 * self._interval_s)
                 self._next_grant_s = now_s + self._interval_s
             else:
                 return False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time  # SHIM
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
@@ -62,16 +61,15 @@ class Settlement:
         self,
         policies: Policies,
         lot: OpenLot | None,
-        admits: object = None,  # SHIM
-        draw: Callable[[], float] = lambda: 0.5,
-        credit: Credit | None = None,
+        *,
+        draw: Callable[[], float],
+        credit: Credit,
         parked_keys: KeySet | None = None,
         window_s: float | None = None,
     ) -> None:
         self.policies = policies
         self.lot = lot
         self.draw = draw
-        credit = credit or Credit(time.monotonic)  # SHIM
         self.credit = credit
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
         self._lock = threading.Lock()
@@ -254,14 +252,3 @@ class Settlement:
 
 def _record_id(record: Record) -> tuple[str, int]:
     return record.sequence_number, record.sub_sequence_number
-
-
-class FailingKeys:  # SHIM
-    def __init__(self, *args: object) -> None: ...  # SHIM
-    def admits(self, *args: object) -> bool:  # SHIM
-        return True  # SHIM
-
-    def saw(self, key: str) -> None: ...  # SHIM
-
-
-RecentFailures = FailingKeys  # SHIM

@@ -6,13 +6,14 @@ because it would delete payloads.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardlane.dynamodb import Item, plain, typed
 from shardlane.parking.keys import Hint, ParkedKey, Tries
 from shardlane.parking.payloads import LargePayloads
-from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload
+from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload, inline_bytes
 from shardlane.parking.stores import Behind, First, OwnerCheck
 from shardlane.parking.table import Table, expression
 from shardlane.parking.table import parking_errors as parking_errors
@@ -56,10 +57,20 @@ class DynamoDBParkingStore:
         return self._table.count(keys_pk(consumer), limit)
 
     def parked(
-        self, consumer: str, hash_: str, most: int | None = None, after: str = ""
+        self,
+        consumer: str,
+        hash_: str,
+        most: int | None = None,
+        after: str = "",
+        max_bytes: float = math.inf,
     ) -> list[Parked]:
-        items = self._table.query(lot_pk(consumer, hash_), most, after)
-        return [_record_from(item) for item in items]
+        records: list[Parked] = []
+        for page in self._table.pages(lot_pk(consumer, hash_), most, after):
+            records += (read := [_record_from(item) for item in page["Items"]])
+            max_bytes -= inline_bytes(read)
+            if max_bytes <= 0:
+                break
+        return records
 
     def depth(self, consumer: str, hash_: str) -> int:
         return self._table.count(lot_pk(consumer, hash_))

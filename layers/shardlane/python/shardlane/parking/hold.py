@@ -9,9 +9,12 @@ from itertools import takewhile
 
 from shardlane.parking.keys import UNTRIED, ParkedKey, Tries
 from shardlane.parking.lot import BEHIND, OpenLot
-from shardlane.parking.records import Parked
+from shardlane.parking.records import Parked, inline_bytes
 from shardlane.parking.selection import move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES
+
+PAGE_BYTES = 500_000
+"""A page of large records ends with the first response of its Query."""
 
 
 class End(Enum):
@@ -68,11 +71,18 @@ class Hold:
         A Query can show a later record of a concurrent transaction without an earlier one. The
         second read has the earlier one, so it is used only as far as the first read agrees.
         """
-        request = (self._store.parked, self.key.consumer, self.key.key_hash, limit + 1)
+        request = (
+            self._store.parked,
+            self.key.consumer,
+            self.key.key_hash,
+            limit + 1,
+            "",
+            PAGE_BYTES,
+        )
         first = {each.place for each in self._lot.call(*request)}
         second = self._lot.call(*request) if first else []
         self.page = list(takewhile(lambda each: each.place in first, second))[:limit]
-        self.is_last_page = len(self.page) == len(second)
+        self.is_last_page = len(self.page) == len(second) and inline_bytes(second) < PAGE_BYTES
 
     def remove(self, count: int) -> None:
         """Delete the first ``count`` records of the page."""

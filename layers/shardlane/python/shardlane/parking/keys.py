@@ -14,7 +14,7 @@ SCHEDULE_TOLERANCE_MS = 15_000
 MIN_EARLY_RETRY_MS = 4 * MINUTE_MS
 """Limits how often other keys' successes make a bad record repeat its side effects."""
 BUSY_KEY_RECORDS = 1_000
-BUSY_KEY_WAIT_MS = 2 * MINUTE_MS
+BUSY_KEY_WAIT_MS = MINUTE_MS
 """The longest wait for a key with a large backlog, which grows with every minute of delay."""
 MAX_HINT_LEVEL = 6
 SKEW_MS = 60_000

@@ -12,7 +12,14 @@ from shardlane.clock import Clock
 from shardlane.deprecation import renamed_argument, renamed_attribute, warn_deprecated
 from shardlane.errors import SettingsError, StoreUnavailable
 from shardlane.parking.keys import SKEW_MS, ParkedKey, key_hash
-from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, new_token, parked_of, place_of
+from shardlane.parking.records import (
+    MAX_ITEM_PAYLOAD_BYTES,
+    Parked,
+    inline_bytes,
+    new_token,
+    parked_of,
+    place_of,
+)
 from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import (
     MAX_LOOKUP_KEYS,
@@ -157,16 +164,11 @@ class OpenLot:
     """Returns the condition that the caller holds a shard's lease."""
     held: list[ParkedKey] = field(default_factory=list)
     """The keys that ``park_first`` created with a hold."""
-    owner: OwnerCheck | None = None  # SHIM
-    oldest_ms: int | None = field(default=None, init=False)  # SHIM
 
     def __post_init__(self) -> None:
         self.store = self.lot.open()
         self.consumer = self.lot.consumer
         self._retries = StoreRetries(self.clock, self.draw, self.until_s)
-        self._patience = self._retries  # SHIM
-        if self.owner is not None:  # SHIM
-            self.owner_check = lambda shard_id: self.owner  # SHIM
 
     def until(self, until_s: float) -> OpenLot:
         """Return the same lot with another deadline."""
@@ -179,11 +181,6 @@ class OpenLot:
     def call(self, method: Callable[..., T], *args: Any) -> T:
         """Call a method of the store, with retries."""
         return self._retries(lambda: method(*args), blocking=self.store.blocking)
-
-    def parked_keys(self) -> set[str]:  # SHIM
-        found = self.first_page(10**9)  # SHIM
-        self.oldest_ms = found.oldest_ms  # SHIM
-        return set(found.keys)  # SHIM
 
     def first_page(self, limit: int = FIRST_PAGE_KEYS) -> Lookup:
         """Read the parked keys, unless there are more than ``limit``."""
@@ -296,7 +293,7 @@ class OpenLot:
             try:
                 return self.store.park_behind(self.consumer, records[0].key_hash, records, owner)
             except StoreUnavailable:
-                if sum(len(each.data or b"") for each in records) > MIN_SPLIT_BYTES:
+                if inline_bytes(records) > MIN_SPLIT_BYTES:
                     for _ in range(len(records) // 2):
                         pending.popitem()
                 raise

@@ -6,7 +6,7 @@ import base64
 import hashlib
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -128,6 +128,11 @@ class Parked:
             arrival_ms=self.arrival_ms,
             source_arn=self.source_arn,
         ).with_order_key(self.key)
+
+
+def inline_bytes(records: Iterable[Parked]) -> int:
+    """Return the size of the payloads that are stored in the records' own items."""
+    return sum(len(record.data or b"") for record in records)
 
 
 def parked_of(

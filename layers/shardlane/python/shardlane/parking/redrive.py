@@ -45,6 +45,8 @@ CLAIM_BYTES = 4_000_000
 """A claim ends at this payload size, so that it needs no more memory than a Lambda event."""
 QUICK_CLAIM_MS = 1_000
 """Claims grow while they take less time than this, and shrink otherwise."""
+READ_AHEAD = 4
+"""For how many claims a key that is making progress is read at once."""
 RENEW_MS = 5_000
 SUSPECT_SHARE = 0.2
 """The part of a run that is reserved for keys that may kill or hang the process."""
@@ -256,7 +258,7 @@ class Redrive:
             if room_bytes <= 0 or not self._read_page(hold):
                 continue
             start = len(records)
-            for parked in hold.page:
+            for parked in hold.page[: self._claim_size(hold)]:
                 if room_bytes <= 0:
                     break
                 try:
@@ -271,7 +273,11 @@ class Redrive:
                 records.append(parked.record(payload))
             if len(records) > start:
                 self._claimed.append((hold, len(records) - start))
-        self.finishing = frozenset(hold.key.key for hold, _ in self._claimed if hold.is_last_page)
+        self.finishing = frozenset(
+            hold.key.key
+            for hold, count in self._claimed
+            if hold.is_last_page and count == len(hold.page)
+        )
         return records
 
     def _payload(self, parked: Parked) -> bytes:
@@ -291,8 +297,10 @@ class Redrive:
                 hold.report.end = End.NOT_HELD
                 self._holds.remove(hold)
             return False
-        limit = 1 if self._needs_isolation(hold) else self.page_size
-        hold.read_page(min(limit, self._quota_left(hold)))
+        if not hold.page:
+            is_healthy = hold.before.flowing or hold.report.handled
+            limit = self._claim_size(hold) * (READ_AHEAD if is_healthy else 1)
+            hold.read_page(min(limit, self._quota_left(hold)))
         if self.skip_first and hold.page and not hold.report.skipped:
             number = hold.page[0].sequence_number
             self._log.warning("Redrive skipped %s: %s", number, self.skip_first)
@@ -301,6 +309,9 @@ class Redrive:
         if hold.lift():
             self._note_lifted(hold)
         return bool(hold.page)
+
+    def _claim_size(self, hold: Hold) -> int:
+        return 1 if self._needs_isolation(hold) else self.page_size
 
     def _quota_left(self, hold: Hold) -> int:
         if self.quotas is None:
@@ -421,8 +432,3 @@ def _described(result: Redriven) -> dict[str, Any]:
         "reason": result.reason,
         "at": None if result.at is None else result.at.sequence_number,
     }
-
-
-def redrive(entries: Any, policies: Any, run: Any, **more: Any) -> Any:  # SHIM
-    invocation = __import__("importlib").import_module("shardlane.parking.invocation")  # SHIM
-    return invocation.open_redrive(entries, policies, **more).run(run)  # SHIM

@@ -10,6 +10,7 @@ increases that key's version.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -86,10 +87,16 @@ class ParkingStore(Protocol):
         """Count parked keys, up to ``limit``."""
 
     def parked(
-        self, consumer: str, hash_: str, most: int | None = None, after: str = ""
+        self,
+        consumer: str,
+        hash_: str,
+        most: int | None = None,
+        after: str = "",
+        max_bytes: float = math.inf,
     ) -> list[Parked]:
         """Return a key's records in order, starting after a ``place``. The result may include
-        only part of a concurrent transaction."""
+        only part of a concurrent transaction, and may end once its ``data`` reaches ``max_bytes``.
+        """
 
     def depth(self, consumer: str, hash_: str) -> int:
         """Count a key's records."""
@@ -212,7 +219,12 @@ class MemoryParkingStore:
             return sum(1 for _ in islice(self._ids(consumer, ""), limit))
 
     def parked(
-        self, consumer: str, hash_: str, most: int | None = None, after: str = ""
+        self,
+        consumer: str,
+        hash_: str,
+        most: int | None = None,
+        after: str = "",
+        max_bytes: float = math.inf,
     ) -> list[Parked]:
         """Return the first ``most`` parked records of a key, in processing order."""
         with self._lock:

@@ -90,11 +90,11 @@ class Table:
     def query(
         self, pk: str, limit: int | None = None, after: str = "", *, ascending: bool = True
     ) -> list[Item]:
-        pages = self._pages(pk, limit, after, ScanIndexForward=ascending)
+        pages = self.pages(pk, limit, after, ScanIndexForward=ascending)
         return [item for page in pages for item in page["Items"]]
 
     def count(self, pk: str, limit: int | None = None) -> int:
-        return sum(page["Count"] for page in self._pages(pk, limit, "", Select="COUNT"))
+        return sum(page["Count"] for page in self.pages(pk, limit, "", Select="COUNT"))
 
     def put(self, item: Item, condition: str = "", **values: Any) -> bool:
         """Write an item and return whether the condition held."""
@@ -137,7 +137,7 @@ class Table:
         self._may_batch_get = False
         return None
 
-    def _pages(self, pk: str, limit: int | None, after: str, **request: Any) -> Iterator[Any]:
+    def pages(self, pk: str, limit: int | None, after: str, **request: Any) -> Iterator[Any]:
         request |= {
             "ConsistentRead": True,
             "KeyConditionExpression": "pk = :pk AND sk > :after" if after else "pk = :pk",
