@@ -31,11 +31,16 @@ from shardlane.consumer import (
     by_key,
     workers,
 )
-from shardlane.errors import SettingsError
+from shardlane.errors import SettingsError, ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
-from shardlane.policy import OnFailure, park_unless_outage
-from shardlane_cli.aws import Clients, add_account
-from shardlane_cli.terminal import duration
+from shardlane.parking.operations import iter_keys
+from shardlane.parking.redrive import End
+from shardlane.policy import OnFailure
+from shardlane_cli import compat
+from shardlane_cli.aws import Clients, add_account, explained
+from shardlane_cli.lot import batched
+from shardlane_cli.terminal import counted, duration
+from shardlane_cli.text import printable
 
 LINE_S = 5.0
 TROUBLES = ("dropped", "parked", "retries", "throttles", "read_errors", "leases_lost")
@@ -44,78 +49,141 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Calls a handler for every record of a stream, at least once, in the order of each key. "
-        "SIGINT and SIGTERM end it when what has started is finished; a second signal ends it at "
-        "once. Exits with 1 if something was not finished."
+        "Call a handler at least once for every record of a stream. Each key's records are "
+        "processed in order, unless you use several --workers without --by-key or --key. SIGINT or "
+        "SIGTERM stops the consumer after running handlers finish; a second signal exits "
+        "immediately. SIGUSR1 retries all parked keys. Exits with 1 if a handler did not finish."
     )
-    parser.add_argument("stream", metavar="STREAM", help="name or ARN")
+    parser.add_argument("stream", metavar="STREAM", help="stream name or ARN")
     parser.add_argument(
         "--handler",
         required=True,
         metavar="MODULE:FUNCTION",
-        help="takes a record, or with --batch a list of them; plain or async. The module is found "
-        "in the working directory or among what is installed",
+        help="synchronous or async function that receives a record (a list with --batch); the "
+        "module is imported from the working directory or the installed packages",
     )
+    _add_reading_arguments(parser)
+    _add_processing_arguments(parser)
+    add = parser.add_argument_group("output").add_argument
+    add("--metrics", action="store_true", help="print CloudWatch embedded metrics once per minute")
+    add("--keys", action="store_true", help="include partition keys in the metric lines")
+    add(
+        "--no-error-messages",
+        action="store_true",
+        help="omit exception messages, which can quote payloads, from logs and parked records",
+    )
+    add("--quiet", action="store_true", help="do not print the periodic status line")
+    levels = ("debug", "info", "warning", "error")
+    add("--log-level", choices=levels, default="warning", help="minimum level of log messages")
+    add_account(parser)
+    compat.add_flags(parser, "consume")
+
+
+def _add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("reading").add_argument
-    efo = "efo: enhanced fan-out, with a registered consumer NAME"
-    add("--source", default="polling", metavar="polling|efo:NAME", help=efo)
-    add("--interval", type=float, default=0.2, metavar="SECONDS", help="between polls of a shard")
-    shared = "dynamodb: shards are shared with other processes, and a restart goes on"
-    add("--leases", default="memory", metavar="memory|dynamodb:TABLE", help=shared)
+    add(
+        "--source",
+        default="polling",
+        metavar="polling|efo:NAME",
+        help="poll with GetRecords, or use enhanced fan-out as the consumer NAME",
+    )
+    add("--interval", type=float, default=0.2, metavar="SECONDS", help="polling interval per shard")
+    add(
+        "--leases",
+        default="memory",
+        metavar="memory|dynamodb:TABLE",
+        help="where to store leases and checkpoints; use DynamoDB to share shards between "
+        "processes and to resume after a restart",
+    )
     add(
         "--start",
         default="latest",
         metavar="POSITION",
-        help="of shards that have no lease yet: horizon, latest, timestamp:EPOCH_MS_OR_ISO, "
-        "sequence:SHARD_ID:NUMBER",
+        help="where to start in shards without a checkpoint: horizon, latest, "
+        "timestamp:EPOCH_MS_OR_ISO or sequence:SHARD_ID:NUMBER",
     )
-    add = parser.add_argument_group("handling").add_argument
-    add("--workers", type=int, default=1, metavar="N", help="handlers at once")
-    add("--by-key", action="store_true", help="keep the order of each partition key with workers")
+    add(
+        "--filter-by-hash-range",
+        action="store_true",
+        help="discard aggregated records whose hash key is outside the shard's range, as the KCL "
+        "does; this loses records unless the producer resends them, as the KPL does",
+    )
+
+
+def _add_processing_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("processing").add_argument
+    add("--workers", type=int, default=1, metavar="N", help="number of concurrent handler calls")
+    add("--by-key", action="store_true", help="keep each key in order when using several workers")
+    add(
+        "--key",
+        metavar="MODULE:FUNCTION",
+        help="function that returns an ID from a record; records are then ordered and parked by "
+        "partition key and that ID (implies --by-key)",
+    )
     add("--batch", type=int, metavar="SIZE", help="call the handler with up to SIZE records")
-    add("--drain", type=float, default=30.0, metavar="SECONDS", help="wait for handlers at a stop")
-    end = "after the attempts: hold up its key, park record and key, or forget the record"
-    add("--on-failure", choices=("stop", "park", "drop"), default="stop", help=end)
-    add("--attempts", type=int, default=3, metavar="N", help="on each record")
-    parked = "for park; what is parked there goes first also when the policy is another one"
-    add("--parking-table", metavar="TABLE", help=parked)
-    add("--consumer", metavar="ID", help="this application in table and metrics, else the stream")
-    add = parser.add_argument_group("output").add_argument
-    add("--metrics", action="store_true", help="CloudWatch's embedded metrics, a line a minute")
-    add("--keys", action="store_true", help="partition keys in the metrics' lines")
-    add("--quiet", action="store_true", help="show nothing while it runs")
-    levels = ("debug", "info", "warning", "error")
-    add("--log-level", choices=levels, default="warning", help="of the log on stderr")
-    add_account(parser)
+    add(
+        "--drain",
+        type=float,
+        default=30.0,
+        metavar="SECONDS",
+        help="time to wait for running handlers when stopping",
+    )
+    add = parser.add_argument_group("failures").add_argument
+    add(
+        "--on-failure",
+        choices=("stop", "park", "drop"),
+        default="stop",
+        help="action after the last attempt: block the key and keep retrying (stop), move the "
+        "key's records to the parking table (park, recommended), or discard the record (drop)",
+    )
+    add("--attempts", type=int, default=3, metavar="N", help="attempts per record")
+    add(
+        "--parking-table",
+        metavar="TABLE",
+        help="DynamoDB table for parked records; required for park. Keep it after changing the "
+        "policy, so that new records cannot overtake parked ones",
+    )
+    add(
+        "--consumer",
+        metavar="ID",
+        help="application name for the parking table and metrics (default: the stream name)",
+    )
 
 
 def execute(given: argparse.Namespace) -> int:
-    handler = handler_of(given.handler)
+    handler = function_of("--handler", given.handler)
     if given.batch is not None and (given.workers != 1 or given.by_key):
-        raise SettingsError(
-            "--batch goes without --workers and --by-key: it is one batch at a time"
-        )
-    if given.on_failure == "park" and not given.parking_table:
-        raise SettingsError("--on-failure park needs a --parking-table")
-    logging.basicConfig(
-        level=given.log_level.upper(), format="%(asctime)s %(levelname)s %(message)s"
-    )
-    result = asyncio.run(_consume(given, handler))
+        raise SettingsError("--batch cannot be combined with --workers or --by-key")
+    if not given.parking_table and (given.on_failure == "park" or given.redrive):
+        option = "--redrive" if given.redrive else "--on-failure park"
+        raise SettingsError(f"{option} requires --parking-table")
+    log = logging.StreamHandler()
+    log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
+    logging.basicConfig(level=given.log_level.upper(), handlers=[log])
+    with explained():
+        result = asyncio.run(_consume(given, handler))
     print(farewell(given.stream, result), file=sys.stderr, flush=True)
     return 0 if result.is_clean else 1
 
 
-def handler_of(spec: str) -> Callable[[Any], Any]:
+class _EscapingFormatter(logging.Formatter):
+    """An exception message can quote a payload, including its escape sequences."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return printable(super().format(record).expandtabs(4), multiline=True)
+
+
+def function_of(option: str, spec: str) -> Callable[[Any], Any]:
     module, _, name = spec.partition(":")
-    if not (module and name):
-        raise SettingsError(f"--handler {spec!r}: allowed is MODULE:FUNCTION, e.g. orders:handle")
+    if not (module and name) or module.startswith("."):
+        raise SettingsError(f"{option} must have the form MODULE:FUNCTION, got {spec!r}")
     sys.path.insert(0, str(Path.cwd()))  # as `python -m` does
     try:
         handler: Any = getattr(import_module(module), name, None)
     except ModuleNotFoundError as error:
-        raise SettingsError(f"--handler {spec!r}: {error}") from error
+        raise SettingsError(f"{option} {spec!r}: {error}") from error
     if not callable(handler):
-        raise SettingsError(f"--handler {spec!r}: {module} has no function {name}")
+        raise SettingsError(f"{option} {spec!r}: {module} has no function {name}")
     return handler  # type: ignore[no-any-return]
 
 
@@ -128,7 +196,7 @@ def source_of(given: argparse.Namespace) -> Source:
         return Source.polling(given.interval)
     if kind == "efo" and name:
         return Source.fan_out(name)
-    raise SettingsError(f"--source {given.source!r}: allowed are polling and efo:NAME")
+    raise SettingsError(f"--source must be polling or efo:NAME, got {given.source!r}")
 
 
 def leases_of(given: argparse.Namespace) -> MemoryLeaseStore | DynamoDBLeaseStore:
@@ -137,7 +205,7 @@ def leases_of(given: argparse.Namespace) -> MemoryLeaseStore | DynamoDBLeaseStor
         return MemoryLeaseStore()
     if kind == "dynamodb" and table:
         return DynamoDBLeaseStore(table, **client_options(given))
-    raise SettingsError(f"--leases {given.leases!r}: allowed are memory and dynamodb:TABLE")
+    raise SettingsError(f"--leases must be memory or dynamodb:TABLE, got {given.leases!r}")
 
 
 def client_options(given: argparse.Namespace) -> dict[str, Any]:
@@ -154,11 +222,12 @@ def policy_of(given: argparse.Namespace) -> OnFailure:
     policy = made_by(given.attempts)
     if not given.parking_table:
         return policy
-    client = Clients(given)("dynamodb", answer_within_s=2.0)
-    store = DynamoDBParkingStore(given.parking_table, client=client)
+    clients = Clients(given)
+    client = clients("dynamodb", answer_within_s=2.0)
+    store = DynamoDBParkingStore(given.parking_table, client=client, s3=clients("s3"))
     lot = ParkingLot(consumer=application_of(given), store=store)
     if given.on_failure == "park":
-        return park_unless_outage(lot, given.attempts)
+        return FailurePolicy.park(lot, attempts=given.attempts)
     # The lot is read all the same: new records must not overtake those that are still parked.
     return {Exception: policy, Park: FailurePolicy.park(lot)}
 
@@ -188,17 +257,22 @@ async def _consume(given: argparse.Namespace, handler: Callable[[Any], Any]) -> 
         kinesis=kinesis,
         report_to=sink_of(given),
         tuning=Tuning(timings=LeaseTimings(drain_s=given.drain)),
+        key=None if given.key is None else function_of("--key", given.key),
+        error_messages=not given.no_error_messages,
+        filter_by_hash_range=given.filter_by_hash_range,
     )
     _stop_on_signals(subscription)
-    told = asyncio.create_task(tell(subscription, given))
+    helpers = asyncio.gather(
+        tell(subscription, given), _redrive_on_signal(subscription, at_start=given.redrive)
+    )
     try:
         if given.batch is not None:
             return await subscription.run_batches(handler, size=given.batch)
-        key = by_key if given.by_key or given.workers == 1 else None
+        key = by_key if given.by_key or given.key or given.workers == 1 else None
         return await subscription.run(handler, workers(given.workers, key))
     finally:
-        told.cancel()
-        await asyncio.gather(told, return_exceptions=True)
+        helpers.cancel()
+        await asyncio.gather(helpers, return_exceptions=True)
         await kinesis.close()
         await leases.close()
 
@@ -207,22 +281,55 @@ def _stop_on_signals(subscription: Subscription) -> None:
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
-        _say("stopping: what has started is finished; a second signal ends it at once")
+        _say("stopping after running handlers finish; send the signal again to exit immediately")
         # Not at once: its run may not have had its first turn yet.
         loop.call_soon(subscription.stop)
         for number in SIGNALS:
             loop.add_signal_handler(number, leave)
 
     def leave() -> None:
-        _say("leaving at once: what has started is not finished")
+        _say("exiting without waiting for running handlers")
         os._exit(130)
 
     for number in SIGNALS:
         loop.add_signal_handler(number, stop)
 
 
+async def _redrive_on_signal(subscription: Subscription, *, at_start: bool) -> None:
+    requested = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, requested.set)
+    if at_start:
+        requested.set()
+    while await requested.wait():
+        try:
+            subscription.stats()
+        except ConsumerError:  # it is still starting
+            await asyncio.sleep(0.1)
+            continue
+        requested.clear()
+        try:
+            _say(f"redrive: {await _redrive_all(subscription)}")
+        except ShardlaneError as error:
+            _say(f"redrive: {error}")
+
+
+async def _redrive_all(subscription: Subscription) -> str:
+    """Retries every parked key, including those that are not due, and returns a summary."""
+    lot = subscription.policies.lot
+    if lot is None:
+        raise SettingsError("this consumer has no --parking-table")
+    pages = batched((each.key for each in iter_keys(lot.open(), lot.consumer)), 100)
+    total = released = handled = 0
+    while keys := await asyncio.to_thread(lambda: next(pages, None)):
+        results = (await subscription.redrive(keys)).values()
+        total += len(keys)
+        released += sum(each.end is End.LIFTED for each in results)
+        handled += sum(each.handled for each in results)
+    return f"{counted(handled, 'record')} handled, {released:,} of {counted(total, 'key')} released"
+
+
 def _say(text: str) -> None:
-    print(f"shardlane: {text}", file=sys.stderr, flush=True)
+    print(f"shardlane: {printable(text)}", file=sys.stderr, flush=True)
 
 
 # --- what it says -----------------------------------------------------------------------------
@@ -248,15 +355,15 @@ def line(stream: str, stats: Stats, per_s: float) -> str:
         f"{stream}: {per_s:,.0f} records/s",
         f"{counters.handled:,} handled",
         f"lag {duration(stats.lag_ms)}",
-        f"{len(stats.shards)} shards",
+        counted(len(stats.shards), "shard"),
     ]
     for name in TROUBLES:
         if count := getattr(counters, name):
             said.append(f"{count:,} {name.replace('_', ' ')}")
     if stats.held:
-        said.append(f"{len(stats.held)} keys held up")
+        said.append(counted(len(stats.held), "blocked key"))
     if stats.latest is not None and stats.latest.lag_ms > 1000:
-        said.append(f"latest {stats.latest.shard_id} at {stats.latest.oldest_sequence_number}")
+        said.append(f"slowest {stats.latest.shard_id} at {stats.latest.oldest_sequence_number}")
     return ", ".join(said)
 
 
@@ -268,6 +375,6 @@ def farewell(stream: str, result: RunResult) -> str:
         f"{counters.parked:,} parked"
     )
     if result.is_clean:
-        return f"{text}; everything that had started was finished"
+        return f"{text}; all running handlers finished"
     left = ", ".join(f"{each.shard_id} ({each.running} running)" for each in result.undrained)
-    return f"{text}; not drained: {left}: those records come again"
+    return f"{text}; not drained: {left}; those records will be delivered again"

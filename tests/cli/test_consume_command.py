@@ -21,22 +21,23 @@ HANDLER = ("--handler", "os:getcwd")
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (("--handler", "orders"), "--handler 'orders': allowed is MODULE:FUNCTION"),
+        (("--handler", "orders"), "--handler must have the form MODULE:FUNCTION"),
         (("--handler", "os:nothing"), "os has no function nothing"),
         (
             ("--handler", "nowhere.orders:handle"),
             "handle': No module named 'nowhere'",
         ),
-        ((*HANDLER, "--source", "efo"), "--source 'efo': allowed are polling and efo:NAME"),
-        ((*HANDLER, "--leases", "redis"), "allowed are memory and dynamodb:TABLE"),
-        ((*HANDLER, "--start", "yesterday"), "position 'yesterday': allowed are horizon"),
-        ((*HANDLER, "--workers", "0"), "workers(0): allowed are 1 to"),
-        ((*HANDLER, "--batch", "0"), "size=0: allowed are 1 to 10000"),
-        ((*HANDLER, "--batch", "5", "--by-key"), "it is one batch at a time"),
-        ((*HANDLER, "--attempts", "0"), "attempts=0: allowed is 1 or more"),
-        ((*HANDLER, "--interval", "-1"), "interval_s=-1.0: allowed is 0 or more"),
-        ((*HANDLER, "--drain", "-1"), "drain_s=-1.0: allowed is 0 or more"),
-        ((*HANDLER, "--on-failure", "park"), "--on-failure park needs a --parking-table"),
+        ((*HANDLER, "--source", "efo"), "--source must be polling or efo:NAME"),
+        ((*HANDLER, "--leases", "redis"), "must be memory or dynamodb:TABLE"),
+        ((*HANDLER, "--start", "yesterday"), "position must be horizon"),
+        ((*HANDLER, "--workers", "0"), "must be an integer from 1 to"),
+        ((*HANDLER, "--batch", "0"), "size must be an integer from 1"),
+        ((*HANDLER, "--batch", "5", "--by-key"), "--batch cannot be combined"),
+        ((*HANDLER, "--attempts", "0"), "attempts must be"),
+        ((*HANDLER, "--interval", "-1"), "interval_s must be"),
+        ((*HANDLER, "--drain", "-1"), "drain_s must be"),
+        ((*HANDLER, "--on-failure", "park"), "--on-failure park requires --parking-table"),
+        ((*HANDLER, "--key", "id"), "--key must have the form MODULE:FUNCTION"),
     ],
 )
 def test_what_makes_no_sense_is_refused_with_what_is_allowed(
@@ -46,13 +47,13 @@ def test_what_makes_no_sense_is_refused_with_what_is_allowed(
     assert problem in capsys.readouterr().err
 
 
-def test_what_is_parked_is_no_outage() -> None:
+def test_park_is_the_recommended_policy_for_every_error() -> None:
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     park = ("--on-failure", "park", "--parking-table", "t", "--attempts", "7")
     given = parser.parse_args(["orders", *HANDLER, *park, "--region", "eu-west-1"])
     policies = Policies(policy_of(given))
-    assert policies.of(TimeoutError()).action is Action.STOP
+    assert policies.of(TimeoutError()).action is Action.PARK
     parking = policies.of(ValueError())
     assert (parking.action, parking.attempts) == (Action.PARK, 7)
 
@@ -94,7 +95,7 @@ STATS = Stats(
 def test_a_line_says_how_it_goes() -> None:
     assert line("orders", STATS, 752.0) == (
         "orders: 752 records/s, 1,500 handled, lag 12 s, 2 shards, 1 dropped, 2 parked, "
-        "4 throttles, 1 keys held up, latest shardId-000000000003 at 42"
+        "4 throttles, 1 blocked key, slowest shardId-000000000003 at 42"
     )
 
 
@@ -126,8 +127,8 @@ def test_it_says_a_line_every_five_seconds(capsys: pytest.CaptureFixture[str]) -
 def test_the_last_line_says_what_was_left() -> None:
     counters = Counters(handled=12)
     clean = farewell("orders", RunResult(counters, ()))
-    assert clean.endswith(
-        "12 handled, 0 dropped, 0 parked; everything that had started was finished"
-    )
+    assert clean.endswith("12 handled, 0 dropped, 0 parked; all running handlers finished")
     left = farewell("orders", RunResult(counters, (Undrained("s1", 2), Undrained("s2", 1))))
-    assert left.endswith("not drained: s1 (2 running), s2 (1 running): those records come again")
+    assert left.endswith(
+        "not drained: s1 (2 running), s2 (1 running); those records will be delivered again"
+    )

@@ -9,10 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.stores import Tries
 from shardlane_lab.aws.cloudwatch import embedded_data
 from tests.shardlane.consumer.processes.conftest import StartConsumer
 from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess
 from tests.shardlane.consumer.processes.local_services import LocalServices, local_services
+from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +36,7 @@ def test_a_stop_in_a_silent_subscription_takes_less_than_two_seconds(
     ended = consumer.stop()
     assert ended.status == 0
     assert ended.within_s < 2
-    assert "everything that had started was finished" in ended.said
+    assert "all running handlers finished" in ended.said
 
 
 @pytest.mark.parametrize(
@@ -62,7 +65,7 @@ def test_it_hands_records_to_any_kind_of_handler_and_says_what_it_did(
     ended = consumer.stop(number)
     assert ended.status == 0
     assert sorted(each.data for each in consumer.handled) == ["1", "2", "3"]
-    said = f"{stream}: stopped; 3 handled, 0 dropped, 0 parked; everything that had started"
+    said = f"{stream}: stopped; 3 handled, 0 dropped, 0 parked; all running handlers"
     assert said in ended.said
     assert "leases are kept in memory" in ended.said
     metrics = {each.name: each.value for each in embedded_data(consumer.printed)}
@@ -80,7 +83,7 @@ def test_what_could_not_be_drained_is_named_and_is_the_exit_status(
     consumer.until_handled(1)
     ended = consumer.stop()
     assert ended.status == 1
-    assert "not drained: shardId-000000000000 (1 running): those records come again" in ended.said
+    assert "not drained: shardId-000000000000 (1 running); those records will be" in ended.said
 
 
 def test_a_second_signal_ends_it_at_once(services: LocalServices, start: StartConsumer) -> None:
@@ -89,7 +92,7 @@ def test_a_second_signal_ends_it_at_once(services: LocalServices, start: StartCo
     consumer = start("c", services, "twice", "--start", "horizon", handler="hang")
     consumer.until_handled(1)
     consumer.send(signal.SIGTERM)
-    consumer.until(lambda: "a second signal ends it at once" in consumer.said, "first answer")
+    consumer.until(lambda: "send the signal again" in consumer.said, "first answer")
     assert consumer.stop().status == 130
 
 
@@ -129,9 +132,9 @@ def test_nothing_overtakes_what_was_parked_before_the_policy_changed(
     services.create_parking_table("changed-parking")
     fixed = tmp_path / "fixed"
 
-    def run(policy: str, parked: int) -> ConsumerProcess:
+    def run(policy: str, count: int) -> ConsumerProcess:
         """Puts one more record of the key, and waits until so many are parked."""
-        services.put("changed", (str(parked), "alice"))
+        services.put("changed", (str(count), "alice"))
         consumer = start(
             policy,
             services,
@@ -141,7 +144,7 @@ def test_nothing_overtakes_what_was_parked_before_the_policy_changed(
             handler="fail_until_fixed",
             variables={"FIXED_FILE": str(fixed)},
         )
-        consumer.until(lambda: _parked(services, "changed-parking") == parked, "parked record")
+        consumer.until(lambda: _parked(services, "changed-parking") == count, "parked record")
         return consumer
 
     run("park", 1).stop()
@@ -149,6 +152,45 @@ def test_nothing_overtakes_what_was_parked_before_the_policy_changed(
     fixed.touch()
     consumer.until_handled(2)
     assert [each.data for each in consumer.handled] == ["1", "2"]
+
+
+def test_keys_that_are_not_due_are_redriven_at_the_start_and_on_a_signal(services, start):
+    services.create_stream("signalled", shards=1)
+    services.create_parking_table("signalled")
+    store = DynamoDBParkingStore("signalled", client=services.dynamodb)
+
+    def park(key):
+        store.park_first(parked_key(key, tries=Tries(9, 1, 2**50)), parked(1, key, data=b"1"))
+
+    park("alice")
+    lot = ("--on-failure", "park", "--parking-table", "signalled", "--consumer", CONSUMER)
+    consumer = start("c", services, "signalled", *lot, "--redrive", "--parking-bucket", "unused")
+    consumer.until(lambda: "1 of 1 key released" in consumer.said, "first redrive")
+    park("bob")
+    consumer.send(signal.SIGUSR1)
+    consumer.until_handled(2)
+    assert [each.key for each in consumer.handled] == ["alice", "bob"]
+    assert consumer.stop().status == 0
+
+
+def test_a_key_function_and_omitted_messages_reach_the_parking_table(services, start, tmp_path):
+    services.create_stream("derived", shards=1)
+    services.create_parking_table("derived")
+    services.put("derived", ("1", "alice"), ("2", "alice"))
+    (tmp_path / "order_ids.py").write_text("def order_id(record): return record.json()")
+    consumer = start(
+        "c",
+        services,
+        "derived",
+        *("--start", "horizon", "--on-failure", "park", "--parking-table", "derived"),
+        *("--key", "order_ids:order_id", "--no-error-messages", "--filter-by-hash-range"),
+        handler="fail_until_fixed",
+        variables={"FIXED_FILE": str(tmp_path / "fixed"), "PYTHONPATH": str(tmp_path)},
+    )
+    consumer.until(lambda: _parked(services, "derived") == 2, "parked records")
+    keys = DynamoDBParkingStore("derived", client=services.dynamodb).keys("derived")
+    assert {each.key for each in keys} == {"alice#1", "alice#2"}
+    assert all("boom" not in each.reason for each in keys)
 
 
 def _parked(services: LocalServices, table: str = "parking") -> int:
@@ -161,5 +203,5 @@ def test_a_stream_that_is_not_there_is_an_error_that_names_it(
 ) -> None:
     ended = start("c", services, "nowhere").ended()
     assert ended.status == 2
-    assert "shardlane: there is no stream nowhere here" in ended.said
+    assert "shardlane: stream nowhere was not found" in ended.said
     assert "Traceback" not in ended.said
