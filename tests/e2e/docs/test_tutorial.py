@@ -19,7 +19,7 @@ def test_the_tutorial_works_from_top_to_bottom() -> None:
     assert plain.count("5:") > 1, "the others' orders are billed again and again"
     for said in (
         "plain  LOOKS BLOCKED",
-        'keyed.py", line 11, in bill',
+        'orders.py", line 3, in bill',
         "1 of 1 records failed",
         '"free"',
         "Replaced the payload.",
@@ -27,5 +27,5 @@ def test_the_tutorial_works_from_top_to_bottom() -> None:
         assert said in told
     folder = ROOT / "out/docs/tutorial"
     assert (folder / "original.json").read_text() == '{"id": 2, "cents": "free"}'
-    assert "latency" in (folder / "dashboard.html").read_text()
+    assert "latency" in (folder / "dashboard.html").read_text().lower()
     assert not (ROOT / "out/docs/tutorial/env").exists(), "it would lead to a stack that is gone"
