@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 from dataclasses import asdict, replace
+from difflib import get_close_matches
 from pathlib import Path
 
 from shardlane.errors import ShardlaneError
@@ -50,12 +51,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--ignore",
         action="append",
-        choices=tuple(RULES),
+        type=_rule,
         metavar="RULE",
         help=f"turn off a rule; can be repeated. Rules: {', '.join(RULES)}",
     )
     add("--json", action="store_true", help="print the findings as JSON")
     add_account(parser)
+
+
+def _rule(name: str) -> str:
+    if name not in RULES:
+        hint = "".join(f"; did you mean {each}?" for each in get_close_matches(name, RULES, 1))
+        raise argparse.ArgumentTypeError(f"must be one of {', '.join(RULES)}, got {name!r}{hint}")
+    return name
 
 
 def execute(given: argparse.Namespace) -> int:

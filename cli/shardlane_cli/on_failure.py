@@ -88,18 +88,25 @@ def _message(fields: Any, origin: str) -> OnFailureMessage:
         return OnFailureMessage(
             function_arn=str(request["functionArn"]),
             condition=request["condition"],
-            invocations=int(request.get("approximateInvokeCount", 0)),
+            invocations=_integer({"approximateInvokeCount": 0} | request, "approximateInvokeCount"),
             at=fields.get("timestamp", ""),
             stream_arn=str(batch["streamArn"]),
             shard_id=batch["shardId"],
-            first=str(int(batch["startSequenceNumber"])),
-            last=str(int(batch["endSequenceNumber"])),
-            size=int(batch["batchSize"]),
+            first=str(_integer(batch, "startSequenceNumber")),
+            last=str(_integer(batch, "endSequenceNumber")),
+            size=_integer(batch, "batchSize"),
             entries=None if event is None else tuple(map(_entry, event["Records"])),
         )
-    except (KeyError, TypeError, ValueError, OverflowError) as error:
+    except (KeyError, TypeError, ValueError) as error:
         cause = f"{error} is missing" if isinstance(error, KeyError) else str(error)
         raise InputError(origin, f"not a Kinesis on-failure message: {cause}") from error
+
+
+def _integer(fields: Any, name: str) -> int:
+    try:
+        return int(fields[name])
+    except (TypeError, ValueError, OverflowError):
+        raise ValueError(f"{name} must be an integer, got {fields[name]!r}") from None
 
 
 def _entry(entry: Any) -> RawRecord:

@@ -37,6 +37,7 @@ SAMPLE_KEYS = 10_000
 MAX_REASONS = 10
 """Per error type. Messages often contain data, so any further ones form one group."""
 _IDENTIFIER = re.compile(r"\b[0-9a-f]{8}[0-9a-f-]*\b|\d+", re.IGNORECASE)
+_ERROR_CODE = re.compile(r"(?:^|status|code|http|error|errno)\W{0,3}(\d{3,5})\b", re.IGNORECASE)
 
 
 def show_keys(lot: Lot, given: argparse.Namespace) -> None:
@@ -125,7 +126,9 @@ class _Groups:
 
     def add(self, key: ParkedKey) -> None:
         kind, _, message = key.reason.partition(":")
-        group = (kind if kind.isidentifier() else "", _IDENTIFIER.sub("0", message or kind))
+        code = _ERROR_CODE.search(message)  # 404 and 503 are different problems
+        pattern = _IDENTIFIER.sub("0", message or kind) + (code[1] if code else "")
+        group = (kind if kind.isidentifier() else "", pattern)
         if group not in self.counts:
             self._reasons_per_type[group[0]] += 1
             if self._reasons_per_type[group[0]] > MAX_REASONS:

@@ -30,6 +30,15 @@ def test_keys_are_grouped_by_reason(run):
     assert output.count("waits") == 20
 
 
+def test_status_codes_stay_apart_and_varied_messages_do_not_flood_the_summary(run, store):
+    reasons = ["HTTPError: 404 for /7", "HTTPError: 503 for /8"]
+    for reason in reasons + [f"LookupError: {'x' * n}" for n in range(1, 31)]:
+        store.park_first(parked_key(reason, reason=reason), parked(1, reason))
+    summary = run("parked").out.partition("\n\n")[0]
+    assert all(each in summary for each in reasons)
+    assert re.search(r"^20 .* LookupError \(other messages\)", summary, re.M)
+
+
 def test_a_large_lot_is_sampled_unless_the_full_summary_is_requested(run, monkeypatch):
     monkeypatch.setattr("shardlane_cli.parked_keys.SAMPLE_KEYS", 200)
     estimate = re.match(r"About (\d+) keys.*\nA sample of 200", run("parked").out)

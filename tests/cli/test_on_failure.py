@@ -103,7 +103,7 @@ def ranged(**fields: str) -> str:
         ('{"Messages": []}', "list of messages is empty"),
         (json.dumps(MESSAGE | {"payload": "{"}), "payload.:1: invalid JSON"),
         (json.dumps(MESSAGE | {"KinesisBatchInfo": {"streamArn": "a", "shardId": "b"}}), "missing"),
-        (ranged(startSequenceNumber="1; rm"), "not a Kinesis on-failure message"),
+        (ranged(startSequenceNumber="1; rm"), "startSequenceNumber must be an integer"),
     ],
     ids=["broken", "null", "empty", "no messages", "broken payload", "no range", "no number"],
 )

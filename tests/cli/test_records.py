@@ -145,3 +145,9 @@ def test_a_stream_is_named_by_name_or_arn() -> None:
         answers.add_client_error("describe_stream_summary", "ResourceNotFoundException")
         with pytest.raises(ShardlaneError, match="stream 'none' was not found in eu-west-1"):
             stream_arn(clients, "none")
+
+
+def test_a_given_shard_is_the_only_one_searched():
+    read, _, _ = reader(a=[[1]], b=[[101]])
+    assert [each.shard_id for each in read.find("101", shard_id="b")] == ["b"]
+    assert read.find("101", shard_id="a") == []
