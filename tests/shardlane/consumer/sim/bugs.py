@@ -110,7 +110,7 @@ def no_deadline(patch: pytest.MonkeyPatch) -> None:
 def retries_do_not_hold_their_key(patch: pytest.MonkeyPatch) -> None:
     """A failed record goes to the end of its lane."""
 
-    def set_aside(self: Lanes, delivery: Delivery) -> None:
+    def set_aside(self: Lanes, delivery: Delivery, now_s: float) -> None:
         delivery.state = "waiting"
         self.finish(delivery)
         self.add(delivery.shard, [delivery], delivery.size_bytes)

@@ -169,6 +169,14 @@ async def test_redrives_that_time_out_leave_time_for_the_stream(stage):
     assert app.max_healthy_wait_s < 10
 
 
+async def test_retries_that_time_out_leave_time_for_the_stream(stage):
+    app = App(stage, times_out)
+    stage.start(lambda record: app.handle([record]), on_failure=FailurePolicy.stop())
+    await app.produce(120, 10, lambda n: f"bad-{n}" if n in (0, 200, 400) else "ok")
+    await until(lambda: app.is_complete("ok"), 10)
+    assert app.max_healthy_wait_s < 30
+
+
 async def test_only_the_tenant_whose_endpoint_is_down_waits(stage):
     app = App(stage, refused)
     app.start(4)

@@ -125,14 +125,20 @@ class Channel:
                 self.handled += 1
                 done.shard.settle(done)
             while not self.stopped:
-                if lanes.waiting <= self._refill_at and admission.turns:
+                # Admitting many records at once is cheaper, so refill early only if that helps.
+                if (
+                    lanes.waiting <= self._refill_at
+                    and admission.turns
+                    and (not lanes.waiting or lanes.aside or (self._idle and not lanes.ready))
+                ):
                     admission.fill()
-                delivery, done = lanes.start_next(done), None
+                now_s = self._clock_s()
+                delivery, done = lanes.start_next(done, now_s), None
                 if delivery is None:
                     admission.fill()
                     if not lanes.ready:
                         break
-                elif self._clock_s() >= delivery.shard.deadline_s:
+                elif now_s >= delivery.shard.deadline_s:
                     self._halt(delivery.shard, close=True, lost=True)
                     self._release(delivery)
                 else:
@@ -141,11 +147,22 @@ class Channel:
                     return delivery
             if done is not None:
                 lanes.finish(done)
-            if wake is not None and self.stopped:
-                wake()
-            elif wake is not None and wake not in self._idle:
-                self._idle.append(wake)
+            if wake is not None:
+                self._add_idle(wake)
             return None
+
+    def take_batch(self, limit: int, wake: Callable[[], None]) -> list[Delivery]:
+        """Start up to ``limit`` records of a channel with one lane. ``confirm`` must follow."""
+        with self._lock:
+            batch: list[Delivery] = []
+            while not batch and not self.stopped:
+                self._admission.fill()
+                if not self._lanes.ready:
+                    break
+                batch = self._lanes.start_many(limit, self._clock_s())
+            if not batch:
+                self._add_idle(wake)
+            return batch
 
     def settle(self, *deliveries: Delivery, handled: bool = False) -> None:
         """Settle started records that were ``handled``, dropped or parked."""
@@ -153,7 +170,7 @@ class Channel:
             self.handled += len(deliveries) * handled
             for each in deliveries:
                 each.shard.settle(each)
-                self._lanes.finish(each)
+            self._lanes.finish(*deliveries)
             self._wake_worker()
 
     def set_aside(self, delivery: Delivery) -> None:
@@ -162,7 +179,7 @@ class Channel:
             if delivery.shard.halted:
                 self._release(delivery)
             else:
-                self._lanes.set_aside(delivery)
+                self._lanes.set_aside(delivery, self._clock_s())
                 self._wake_worker()
 
     def resume(self, delivery: Delivery) -> None:
@@ -277,6 +294,12 @@ class Channel:
             return {**self._lanes.usage(), **self._budget.usage(), "backlogs": backlogs}
 
     # --- with the lock held -----------------------------------------------------------------
+
+    def _add_idle(self, wake: Callable[[], None]) -> None:
+        if self.stopped:
+            wake()
+        elif wake not in self._idle:
+            self._idle.append(wake)
 
     def _wake_worker(self) -> None:
         """Wake one worker if there may be work. That worker wakes the next one."""

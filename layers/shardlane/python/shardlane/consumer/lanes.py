@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
+from math import inf
 from zlib import crc32
 
 from shardlane.consumer.progress import Delivery, ShardProgress
@@ -19,6 +21,9 @@ class _Lane:
     queue: deque[Delivery] = field(default_factory=deque)
     priority: deque[Delivery] = field(default_factory=deque)
     """Retries and redriven records, which start before those in ``queue``."""
+    queue_first_until_s: float = -inf
+    """After a failure, ``queue`` goes first for as long as the failed call took. Otherwise a few
+    records that keep timing out would occupy the lane permanently."""
     running: int = 0
     listed: bool = False
     """Whether the lane is in ``Lanes.ready``."""
@@ -60,7 +65,7 @@ class Lanes:
         lane.priority.append(delivery)
         self._list(lane)
 
-    def start_next(self, done: Delivery | None = None) -> Delivery | None:
+    def start_next(self, done: Delivery | None, now_s: float) -> Delivery | None:
         """Start a record. A worker that has finished ``done`` stays in its lane if it can."""
         lane = None
         if done is not None:
@@ -74,7 +79,7 @@ class Lanes:
                 lane = self.ready.popleft()
                 lane.listed = False
                 lane.running += 1
-            if lane.priority:
+            if lane.priority and (now_s >= lane.queue_first_until_s or not lane.queue):
                 delivery = lane.priority.popleft()
             elif lane.queue:
                 delivery = lane.queue.popleft()
@@ -88,19 +93,43 @@ class Lanes:
                 lane.running -= 1
                 lane = None
                 continue
-            delivery.state = "running"
+            delivery.state, delivery.started_s = "running", now_s
             if lane.running < self._width:
                 self._list(lane)
             return delivery
 
-    def finish(self, delivery: Delivery) -> None:
-        """Free the slot of a started record, and let the next record of its key start."""
-        self._unblock_key(delivery)
-        self._leave(delivery)
+    def start_many(self, limit: int, now_s: float) -> list[Delivery]:
+        """Start up to ``limit`` records of the only lane, which must have that many free slots."""
+        (lane,) = self._lanes
+        if self.aside or lane.priority:
+            return list(islice(iter(lambda: self.start_next(None, now_s), None), limit))
+        started = [lane.queue.popleft() for _ in range(min(limit, len(lane.queue)))]
+        for delivery in started:
+            delivery.state, delivery.started_s = "running", now_s
+            delivery.shard.waiting -= 1
+            self.waiting_bytes -= delivery.size_bytes
+        self.waiting -= len(started)
+        lane.running += len(started)
+        lane.listed = False
+        self.ready.clear()
+        self._list(lane)
+        return started
 
-    def set_aside(self, delivery: Delivery) -> None:
+    def finish(self, *deliveries: Delivery) -> None:
+        """Free the slots of started records, and let the next records of their keys start."""
+        for delivery in deliveries:
+            if self.aside:
+                self._unblock_key(delivery)
+            lane = self._lanes[delivery.lane]
+            lane.running -= 1
+            if not lane.listed:
+                self._list(lane)
+
+    def set_aside(self, delivery: Delivery, now_s: float) -> None:
         """Free the slot of a started record. Its key waits until ``prioritize`` is called."""
         delivery.state = "backing off"
+        lane = self._lanes[delivery.lane]
+        lane.queue_first_until_s = max(lane.queue_first_until_s, 2 * now_s - delivery.started_s)
         self.aside.setdefault(_key(delivery), deque((delivery,)))
         self._leave(delivery)
 

@@ -43,10 +43,13 @@ class PrefetchBudget:
     def refund(self, shard: ShardProgress, size_bytes: int) -> None:
         """Account for bytes that left a backlog, and wake the readers that can continue."""
         self.used_bytes -= size_bytes
-        candidates = [shard] if shard in self._waiting else []
         if self.used_bytes <= self._retry_at_bytes:
             self._retry_at_bytes = -inf
             candidates = list(self._waiting)
+        elif len(shard.backlog) < self._bounds.read_ahead_records and shard in self._waiting:
+            candidates = [shard]
+        else:
+            return
         for each in candidates:
             if self._fits(each, self._waiting[each]):
                 del self._waiting[each]

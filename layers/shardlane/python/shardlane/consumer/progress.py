@@ -26,10 +26,12 @@ class Delivery:
     """The scheduler's entry for one user record. User code gets a ``HeldRecord`` instead."""
 
     __slots__ = (
-        *("shard", "raw", "sub", "size_bytes", "state"),
+        *("shard", "raw", "sub", "size_bytes", "state", "started_s"),
         *("key", "lane", "custom_key", "key_error"),
         *("failures", "first_error", "parked"),
     )
+
+    started_s: float
 
     def __init__(self, shard: ShardProgress, raw: ServiceRecord, sub: int = 0) -> None:
         self.shard = shard

@@ -258,10 +258,9 @@ class BatchWorker(TaskWorkers):
         loop, batch = asyncio.get_running_loop(), list[Delivery]()
         until_s: float | None = None
         while len(batch) < self._plan.count and not self._channel.stopped:
-            delivery = self._channel.take(wake=self._signal.set)
-            if delivery is not None:
-                batch.append(delivery)
-                if delivery.shard.is_redrive or delivery.parked:
+            if taken := self._channel.take_batch(self._plan.count - len(batch), self._signal.set):
+                batch += taken
+                if taken[0].shard.is_redrive or taken[0].parked:
                     until_s = loop.time()  # The next records of its key cannot come before it ends.
                 elif until_s is None:
                     until_s = loop.time() + self._plan.wait_s
