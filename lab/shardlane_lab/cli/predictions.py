@@ -21,7 +21,7 @@ _NUMBERS: dict[str, list[tuple[str, type, str, str]]] = {
     ],
     "consumers": [
         ("consumers", int, "N", "number of applications that each read every record"),
-        ("handler_ms", float, "MS", "time to process one record"),
+        ("handler_ms", float, "MS", "time to process one record (default: 0)"),
         ("interval_ms", float, "MS", "pause between boto3 polls (default: 250 per consumer)"),
         ("memory_mb", int, "MB", "memory size of the Lambda functions"),
     ],

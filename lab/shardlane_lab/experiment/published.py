@@ -17,7 +17,8 @@ Range = tuple[float, float]
 """The smallest and the largest of the published minutes."""
 
 FAN_OUT_NOTE = (
-    "The local fan-out delay is drawn from the published figures, so the two agree by design."
+    "The local fan-out delay is drawn from the published figures, "
+    "so it is not an independent result."
 )
 """Accompanies every comparison of local or simulated fan-out latency with the published one."""
 

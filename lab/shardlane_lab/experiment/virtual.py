@@ -50,6 +50,7 @@ from shardlane_lab.experiment.readers import (
 from shardlane_lab.experiment.record import ConsumerRecord, Sample
 from shardlane_lab.experiment.retries import RETRY_CALIBRATIONS, SdkClient
 from shardlane_lab.experiment.run import Course, play_events, shipped_consumer
+from shardlane_lab.experiment.volume import ROUND_TRIP_MS
 from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.limits import Caller, Delays
 from shardlane_lab.kinesis.model import Kinesis
@@ -201,7 +202,9 @@ class SimulatedRun(Course):
         client = self._sdk(f"{named.label}/retries")
         if arn is not None:
             return SubscribeLoop(receiver, client, self.stream, arn).run()
-        poller = GetRecordsLoop(receiver, client, self.stream, consumer.interval_ms / 1000)
+        # Without service delays or a pause, a throttled loop would stop virtual time.
+        interval_ms = max(consumer.interval_ms, 0 if self._measured else ROUND_TRIP_MS)
+        poller = GetRecordsLoop(receiver, client, self.stream, interval_ms / 1000)
         await poller.open()
         return _late(self._random(f"{named.label}/start").random(), poller)
 

@@ -15,6 +15,7 @@ from shardlane_lab.errors import ExperimentError
 from shardlane_lab.experiment.file import Experiment
 from shardlane_lab.experiment.record import ConsumerRecord, Run, RunRecord, Sample
 from shardlane_lab.experiment.run import described, shipped_consumer
+from shardlane_lab.experiment.volume import ROUND_TRIP_MS
 from shardlane_lab.kinesis.limits import Delays
 from shardlane_lab.metric import Datum, dimensions, per_minute
 from shardlane_lab.predict.model import (
@@ -74,6 +75,8 @@ def fast_run(experiment: Experiment, parameters: Parameters) -> Run:
     load, readers = model_inputs(experiment)
     if experiment.service.delays == "none":
         parameters = replace(parameters, delays=Delays.none(), polling=PollTiming.exact())
+        # Without a pause, a throttled loop would stop virtual time.
+        readers = [replace(e, interval_ms=max(e.interval_ms, ROUND_TRIP_MS)) for e in readers]
     run = simulate_shard(load, readers, parameters, experiment.service.seed)
     put_ms = run.arrivals.written_ms - run.arrivals.sent_ms
     settings = ("batch_size", "window_ms", "parallelization")

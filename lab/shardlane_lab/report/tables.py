@@ -262,7 +262,7 @@ def _subscriptions(runs: Sequence[RunFigures]) -> Table:
     return Table(
         name="subscriptions",
         title="SubscribeToShard",
-        columns=("consumer", "successful calls", "during minutes", "throttled", "max lag (ms)"),
+        columns=("consumer", "renewals", "during minutes", "throttled", "max lag (ms)"),
         groups=_groups(
             runs,
             lambda run: [
@@ -278,7 +278,7 @@ def _subscriptions(runs: Sequence[RunFigures]) -> Table:
         ),
         note=" ".join(
             [
-                "Calls made before the first record was sent are not counted.",
+                "Renewals are successful calls after the first record was sent.",
                 *(f"Successful calls in the published run: {each}." for each in sorted(published)),
             ]
         ),

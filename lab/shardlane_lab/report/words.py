@@ -19,7 +19,7 @@ FEW = 100
 MARK = "†"
 MARK_NOTE = (
     f"{MARK} Drawn from a distribution fitted to the published figures. Unmarked values result "
-    "from actual polling, throttling and batching."
+    "from polling, throttling and batching during the run."
 )
 
 _READERS: dict[Kind, str] = {
@@ -118,6 +118,8 @@ def _reader(kind: Kind, run: RunFigures) -> str:
 def delivery(runs: Sequence[RunFigures]) -> str:
     """States whether any record was missing or duplicated."""
     consumers = [consumer for run in runs for consumer in run.consumers]
+    if runs and not any(run.record.sent or run.by_kind for run in runs):
+        return "No records were sent."
     sentences = []
     for title, counts in (
         ("Missing records", [(each.label, each.missing.value or 0) for each in consumers]),

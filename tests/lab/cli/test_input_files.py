@@ -7,10 +7,12 @@ import pytest
 from markdown_it import MarkdownIt
 
 from shardlane_cli.text import printable
+from shardlane_lab.cli.experiments import play
 from shardlane_lab.cli.main import main
 from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment import shipped
-from shardlane_lab.experiment.record import Run, read_run, write_run
+from shardlane_lab.experiment.record import Journal, Run, read_run, write_run
+from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.experiment.volume import check_volume
 from shardlane_lab.predict.prices import Price, read_prices
 from tests.lab.report.samples_by_hand import POLLER, record, sample
@@ -110,3 +112,19 @@ def test_a_second_run_in_a_folder_does_not_inherit_gauges(tmp_path):
     write_run(tmp_path, seeded_run(seconds=5, library=True))
     write_run(tmp_path, seeded_run(seconds=5))
     assert read_run(tmp_path).gauges == []
+
+
+def test_a_poller_without_any_pause_does_not_stop_virtual_time(tmp_path):
+    """The outage exhausts the retry quota, after which a throttled call fails immediately."""
+    experiment = experiment_file.Experiment(
+        name="x",
+        title="x",
+        seconds=140,
+        load={"rate_per_s": 0.1},
+        consumers=[{"kind": "boto3-get-records", "interval_ms": 0}],
+        outages=[{"at_s": 0, "seconds": 135}],
+        service={"delays": "none"},
+    )
+    run = play(Journal(tmp_path), experiment, SimulatedRun)
+    assert run.record.complete
+    assert run.record.consumers[0].surfaced_throttles > 100

@@ -101,7 +101,7 @@ def no_aws(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ((), "no region: set AWS_REGION or give --region"),
+        ((), "set AWS_REGION or pass --region"),
         (("--region", "eu-west-1"), "no credentials found: sign in"),
         (("--region", "eu-west-1", "--profile", "moon"), "profile (moon) could not be found"),
     ],

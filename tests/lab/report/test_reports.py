@@ -209,5 +209,5 @@ def test_the_picture_of_a_readme_stands_alone_in_light_and_dark(committed: bool)
     root = ElementTree.fromstring(text)
     assert len(text.encode()) <= 200_000
     assert {each.tag.split("}")[1] for each in root.iter()}.isdisjoint({"script", "image"})
-    assert all(name in text for name in ("PARK", "STOP", "BatchProcessor", "bisect"))
+    assert all(name in text for name in ("park", "stop", "Powertools", "bisect"))
     assert "prefers-color-scheme: dark" in text
