@@ -31,6 +31,8 @@ WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
         ("RecordsHandled", SUM, "handled"),
         ("RecordsParked", SUM, "parked"),
         ("RecordsDropped", SUM, "dropped"),
+        ("RecordsRedriven", SUM, "redriven"),
+        ("RecordsOutsideRange", SUM, "outside the hash range"),
     ),
     "Lag (ms)": (
         ("Lag", MAX, "processing"),
@@ -49,7 +51,12 @@ WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
         ("ChannelDepth", MAX, "queued"),
         ("UnsettledRecords", MAX, "unsettled"),
     ),
-    "Failing keys": (("KeysHeldUp", MAX, "blocked"),),
+    "Failing keys": (
+        ("KeysHeldUp", MAX, "blocked"),
+        ("ParkedKeys", MAX, "parked"),
+        ("RestingKeys", MAX, "failing for over 24 hours"),
+    ),
+    "Age of the oldest parked key (s)": (("OldestParkedKeyAge", MAX, "age"),),
     "Shards per worker": (
         ("OwnedShards", MAX, "maximum owned"),
         ("OwnedShards", MIN, "minimum owned"),

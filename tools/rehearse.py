@@ -103,7 +103,7 @@ def upgrade(folder: Path) -> None:
     check("names and mapping IDs are unchanged", {name: updated.get(name) for name in old}, old)
     check("the in-place upgrade keeps all data", stored(updated), data)
 
-    write_app(folder / "single", ROOT, single_stack_settings(old))
+    write_app(folder / "single", ROOT, single_stack_settings(updated))
     cdk(folder, *DESTROY)
     cdk(folder / "single", *DEPLOY)
     new = outputs("shardlane-old")
@@ -126,6 +126,7 @@ def single_stack_settings(old: Outputs) -> dict[str, Any]:
             "name": "order-worker",
             "lease_table": old["LeaseTableName"],
             "parking_table": old["WorkerParkingTableName"],
+            "payload_bucket": old["WorkerParkingBucketName"],
         },
     }
 

@@ -403,6 +403,7 @@ class WorkerAlarms(AlarmGroup):
             f"No worker has published metrics for {props.silent_after_min} minutes.",
         )
         self._lag("late", metric("Lag"))
+        self._parking(metric)
         self.add(
             "stalled",
             metric("StalledShards"),

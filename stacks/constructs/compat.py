@@ -57,7 +57,8 @@ def accepts_topic(make_props: Callable[..., object]) -> Callable[[Init], Init]:
 
 def with_dataclass_fields(model: Model) -> Model:
     """Lets ``dataclasses.replace``, ``asdict`` and ``fields`` accept a Pydantic model."""
-    fields = [(name, each.annotation, each.default) for name, each in model.model_fields.items()]
+    declared = cast(type[BaseModel], model).model_fields
+    fields = [(name, each.annotation, each.default) for name, each in declared.items()]
     twin: Any = dataclasses.make_dataclass(
         model.__name__, fields, frozen=True, kw_only=True, repr=False
     )

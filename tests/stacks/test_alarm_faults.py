@@ -4,6 +4,7 @@ template, and not before. Minutes are minutes: the rules are evaluated as deploy
 from __future__ import annotations
 
 import base64
+import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane.telemetry import BatchMetrics
 from shardlane_lab.aws.cloudwatch import embedded_data
@@ -73,6 +75,7 @@ class Fault:
         self.alarms = _alarms(folder)
         self.kind = kind
         self.poisoned = False
+        self.fixed = False
         self._own: list[Datum] = []
         self._processor = KeyedBatchProcessor(
             on_failure=policy or FailurePolicy.park(_lot(), attempts=1),
@@ -95,8 +98,16 @@ class Fault:
         )
 
     def _handle(self, record: Record) -> None:
-        if self.poisoned or b"poison" in record.data:
+        if self.poisoned or (b"poison" in record.data and not self.fixed):
             raise ValueError("no")
+
+    def redrive(self, key):
+        """Does what `shardlane redrive --key` does."""
+
+        async def invoke():
+            self._handler(redrive_event([hashlib.sha256(key.encode()).hexdigest()]), None)
+
+        self.trial.do(invoke())
 
     def take(self, line: str) -> None:
         self._own += embedded_data(line)
@@ -368,3 +379,9 @@ def test_a_key_that_failed_for_a_day_raises_an_alarm(
         parked.take(line)
     assert 23 * 60 <= parked.goes_off("resting") <= 24 * 60
     assert "lambda-standard-parked-age" not in parked.silent()
+
+    # These alarms keep their state without data, so releasing the last key must publish zeros.
+    parked.fixed = True
+    parked.redrive("poison-0")
+    parked.trial.run(3 * 60)
+    assert {"lambda-standard-resting", "lambda-standard-parked-age"} <= parked.silent()

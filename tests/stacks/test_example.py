@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from shardlane import is_redrive
 from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.dashboard import read_dashboard
@@ -116,8 +117,6 @@ def test_the_layer_has_licenses_and_nothing_specific_to_this_machine(copy):
 
 
 def test_every_scheduled_event_is_a_distinct_redrive_request(copy):
-    from shardlane import is_redrive
-
     (schedule,) = read_assembly(copy / "out").schedules
     events = [schedule.event_at(minute * 60_000) for minute in range(3)]
     assert all(is_redrive(each) for each in events)

@@ -362,7 +362,11 @@ def test_alarms_of_a_qualified_function_use_its_plain_name(tmp_path, kind):
         for each in alarm.properties["Dimensions"]
         if each["Name"] in ("FunctionName", "function")
     ]
-    assert values == [{"Ref": app.one("AWS::Lambda::Function").logical_id}] * 7
+    name = {"Ref": app.one("AWS::Lambda::Function").logical_id}
+    if kind == "alias":  # arn:aws:lambda:REGION:ACCOUNT:function:NAME:live
+        arn = {"Ref": app.one("AWS::Lambda::Alias").logical_id}
+        name = {"Fn::Select": [6, {"Fn::Split": [":", arn]}]}
+    assert values == [name] * 7
     assert app.one("AWS::Lambda::EventInvokeConfig").properties["Qualifier"] != "$LATEST"
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from shardlane.consumer import EmbeddedMetricStats
-from shardlane.consumer.stats import Counters, Held, ShardStats, Stats
+from shardlane.consumer.stats import Counters, Held, ParkingStats, ShardStats, Stats
 from shardlane_cli.consume import sink_of
 from shardlane_cli.main import parser
 from shardlane_lab.aws.cloudwatch import embedded_data
@@ -39,7 +39,14 @@ SHARD = ShardStats(
     checkpoint_age_ms=0.0,
     renewed_ms=100.0,
 )
-WELL = Stats(counters=Counters(), shards=(SHARD,), channel_depth=0, keys_aside=0, held=())
+WELL = Stats(
+    counters=Counters(),
+    shards=(SHARD,),
+    channel_depth=0,
+    keys_aside=0,
+    held=(),
+    parking=ParkingStats(0, 0, 0),
+)
 HELD = Held(shard_id="shardId-000000000000", sequence_number="1", failures=3, since_s=0, reason="")
 
 
@@ -117,6 +124,9 @@ ILL: dict[str, tuple[Stats | None, int]] = {
     "late": (shard(lag_ms=60_001), 3),
     "losing": (shard(lag_ms=HALF_DAY_MS + 1), 3),
     "stalled": (shard(stall_reason="ExpiredTokenException"), 2),
+    "parked": (replace(WELL, parking=ParkingStats(100, 0, 1)), 1),
+    "parked-age": (replace(WELL, parking=ParkingStats(1, 0, 3_601)), 1),
+    "resting": (replace(WELL, parking=ParkingStats(1, 1, 1)), 1),
     "gaps": (replace(WELL, counters=Counters(gaps=1)), 1),
     "checkpoint-age": (shard(checkpoint_age_ms=300_001), 3),
     "held-up": (replace(WELL, held=(HELD,)), 3),
@@ -172,6 +182,7 @@ BUSY = Stats(
     channel_depth=1,
     keys_aside=1,
     held=(HELD,),
+    parking=ParkingStats(1, 1, 1),
 )
 """Nothing of it is 0."""
 

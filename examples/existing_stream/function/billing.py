@@ -20,6 +20,7 @@ def bill(record: Record) -> None:
     logger.info("billed order %s", order["id"])
 
 
+@processor.entrypoint
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     return process_partial_response(
         event=event, record_handler=bill, processor=processor, context=context
