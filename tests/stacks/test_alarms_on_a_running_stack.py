@@ -58,9 +58,6 @@ AT_ONCE = {
 WITHIN_S = 300.0
 READERS = 15
 """At once: more than a shard answers, also when the SDK asks once more."""
-MANY = 120
-"""Keys that fail at once: more than a lot takes, so the rest is given up. Fewer may all be parked,
-a few with each attempt."""
 
 
 @dataclass
@@ -88,9 +85,9 @@ class Drive:
         for name, fault in (
             ("good weather", self._good_weather),
             ("poison", self._poison),
+            ("busy", self._busy),
             ("outage", self._outage),
             ("no destination", self._no_destination),
-            ("busy", self._busy),
             ("crowd", self._crowd),
             ("flood", self._flood),
             ("impostor", self._impostor),
@@ -116,7 +113,11 @@ class Drive:
         await self._told("RestingKeys", of=2, least=0)
 
     async def _outage(self) -> None:
-        await self._put([(f"out-{number}", POISON) for number in range(MANY)])
+        """Without the parking table, no batch can start."""
+        dynamodb = self._stack.aws_client("dynamodb")
+        (table,) = (await asyncio.to_thread(dynamodb.list_tables))["TableNames"]
+        await asyncio.to_thread(dynamodb.delete_table, TableName=table)
+        await self._send(1)
         await self._told("OnFailureDestinationDeliveredEventCount", of=2)
         await self._told("ApproximateNumberOfMessagesVisible", of=1)
 
@@ -124,7 +125,7 @@ class Drive:
         sqs = self._stack.aws_client("sqs")
         (url,) = (await asyncio.to_thread(sqs.list_queues))["QueueUrls"]
         await asyncio.to_thread(sqs.delete_queue, QueueUrl=url)
-        await self._put([(f"lost-{number}", POISON) for number in range(MANY)])
+        await self._send(1)
         await self._told("DroppedEventCount", of=2)
         await self._told("DestinationDeliveryFailures", of=2)
 
@@ -241,7 +242,7 @@ def alarms(dashboard: Dashboard) -> dict[str, Alarm]:
 
 
 def given_up_at_once(template: Template) -> Template:
-    """A mapping whose function parks tries a batch 100 times: longer than a test may take."""
+    """A mapping whose function parks tries a batch 2,000 times: longer than a test may take."""
     at_once = {"maximum_retry_attempts": 0, "bisect_batch_on_function_error": False}
     mappings = (
         replace(each, config=replace(each.config, **at_once))  # type: ignore[arg-type]
