@@ -188,6 +188,8 @@ class World:
     def _read_torn(self, consumer: str, hash_: str, most: int, *_: Any) -> list[Any]:
         before = {each.place for each in self.store.parked(consumer, hash_)}
         self._around("parked")
+        for _ in range(self.random.choice((0, 12)) if self._weather.torn_page else 0):
+            self.turns.pause()
         after = self.store.parked(consumer, hash_)
         page = [each for each in after if each.place in before or not self._happens("torn_page")]
         self._around("parked")

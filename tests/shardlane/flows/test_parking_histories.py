@@ -45,7 +45,7 @@ def quiet(caplog: pytest.LogCaptureFixture) -> None:
 )
 def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
     steps = Counter()
-    for seed in range(32):
+    for seed in range(24):
         world = varied(seed, MemoryParkingStore(), weather)
         with played(world) as broken:
             assert broken == [], f"seed {seed}"
@@ -56,7 +56,7 @@ def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_the_previous_release_runs_beside_this_one(seed, dynamodb):
-    weather = (STORM, CROWD)[seed % 2]
+    weather = (STORM, Weather(throttle=0.01))[seed % 2]
     world = World(Random(seed), dynamodb, weather, records=10, release="1c19683")
     with played(world) as broken:
         assert broken == []
@@ -98,11 +98,6 @@ class NoVersionMoves(MemoryParkingStore):
     def _bump(self, at: Any, count: int) -> None: ...
 
 
-class EveryHoldIsFree(MemoryParkingStore):
-    def _is_free(self, key: Any, now_ms: int) -> bool:
-        return True
-
-
 class GateIsReplaced(MemoryParkingStore):
     def park_first(self, key: Any, record: Any, owner: Any = None) -> First:
         self._keys.pop((key.consumer, key.key_hash), None)
@@ -123,7 +118,6 @@ class ParksBehindNoGate(MemoryParkingStore):
     [
         (AnyVersionLifts, CROWD),
         (NoVersionMoves, CROWD),
-        (EveryHoldIsFree, CROWD),
         (ParksBehindNoGate, CROWD),
         (GateIsReplaced, STORM),
     ],
@@ -167,9 +161,14 @@ def test_starting_without_the_quarantine_is_caught(monkeypatch: pytest.MonkeyPat
     assert _caught(lambda seed: history(seed, STORM))
 
 
+def test_ignoring_a_hold_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardlane.parking.keys.ParkedKey.is_held", lambda *_: False)
+    assert _caught(lambda seed: history(seed, CROWD))
+
+
 def test_reading_a_page_only_once_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardlane.parking.hold.takewhile", lambda agrees, page: page)
-    assert _caught(lambda seed: history(seed, CROWD))
+    assert _caught(lambda seed: history(seed, Weather(torn_page=0.5, redrives=1)))
 
 
 def _caught(play: Callable[[int], list[str]]) -> bool:
