@@ -59,7 +59,7 @@ def needs_old_protocol(error: FunctionFailed) -> bool:
 
 
 def redrive_record_by_record(
-    clients: Clients, lot: Lot, function: str, key_hash: str, skip_first: str
+    clients: Clients, lot: Lot, function: str, key_hash: str, skip_first: str, skip_rev: str | None
 ) -> Any:
     """Holds the key from this process and sends each record in its own invocation.
 
@@ -74,6 +74,7 @@ def redrive_record_by_record(
         hold_ms=1000 * function_timeout_s(clients, function),
         keys=[key_hash],
         skip_first=skip_first,
+        skip_rev=skip_rev,
         page_size=1,
     )
     marker = {"consumer": lot.consumer, "key_hash": key_hash, "holder": run.holder}

@@ -36,7 +36,11 @@ class KeyResult:
 
 
 class FunctionRedrive:
-    def __init__(self, clients: Clients, lot: Lot, function: str) -> None:
+    def __init__(
+        self, clients: Clients, lot: Lot, function: str, skip_rev: str | None = None
+    ) -> None:
+        """``skip_rev`` identifies the only record that a skip may delete."""
+        self._skip_rev = skip_rev
         self._clients, self._lot, self._function = clients, lot, function
         self._uses_old_protocol = False
 
@@ -67,7 +71,7 @@ class FunctionRedrive:
                     )
                     yield result
             if error and len(keys) == 1:
-                break  # a skip may have taken effect; repeating it would delete a second record
+                break  # release 1c19683 would delete a second record if a skip were repeated
             if error:
                 print(wrapped(f"{self._function}: {error}"), file=sys.stderr)
             elif pending:
@@ -81,10 +85,12 @@ class FunctionRedrive:
     def _request(self, hashes: list[str], skip_first: str, source: dict[str, str]) -> Any:
         if self._uses_old_protocol:
             return compat.redrive_record_by_record(
-                self._clients, self._lot, self._function, hashes[0], skip_first
+                self._clients, self._lot, self._function, hashes[0], skip_first, self._skip_rev
             )
         skip = {"skip_first": skip_first} if skip_first else {}
-        event = redrive_event(hashes, consumer=self._lot.consumer, **source, **skip)
+        event = redrive_event(
+            hashes, consumer=self._lot.consumer, skip_rev=self._skip_rev, **source, **skip
+        )
         try:
             report = redrive_report(self._invoke(event))
         except FunctionFailed as error:

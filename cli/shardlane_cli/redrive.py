@@ -150,9 +150,12 @@ def _redrive_key(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
         proceed = replace_payload(lot, head, given)
     if not proceed:
         return 0 if given.dry_run else 1
-    if given.skip_first and first != ((now := lot.head(key)) and position(now)):
+    skip_rev = head.rev if head and given.skip_first else None
+    if given.skip_first and not ((now := lot.head(key)) and now.rev == skip_rev):
         raise ShardlaneError("the key's first record changed in the meantime. Nothing was deleted")
-    (result,) = _results(given, clients, lot, [[key]])
+    (result,) = _results(given, clients, lot, [[key]], skip_rev)
+    if skip_rev and not result.skipped and result.end in ("lifted", "failed", "not parked"):
+        print("The key's first record changed in the meantime. Nothing was skipped.")
     for wait_s in BUSY_WAITS_S:
         # A skip is never repeated: the other redrive may have handled the record to be skipped.
         if result.end == "not held" and not (given.skip_first or result.handled):
@@ -191,12 +194,16 @@ def _confirm(given: argparse.Namespace, lot: Lot, listed: list[ParkedKey], total
 
 
 def _results(
-    given: argparse.Namespace, clients: Clients, lot: Lot, batches: Iterable[list[ParkedKey]]
+    given: argparse.Namespace,
+    clients: Clients,
+    lot: Lot,
+    batches: Iterable[list[ParkedKey]],
+    skip_rev: str | None = None,
 ) -> Iterator[KeyResult]:
     if given.function is None:
         yield from (_schedule(lot, key) for batch in batches for key in batch)
         return
-    function = FunctionRedrive(clients, lot, given.function)
+    function = FunctionRedrive(clients, lot, given.function, skip_rev)
     for batch in batches:
         yield from function.redrive(batch, given.skip_first or "")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from aws_lambda_powertools.utilities.parser.models import KinesisDataStreamModel
 
+from shardlane_cli import function_redrive
 from shardlane_cli.main import main
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
 from tests.support.entries import sequence
@@ -99,6 +100,20 @@ def test_the_next_record_is_safe_if_the_first_is_handled_during_the_prompt(
     prompt(monkeypatch, "y\n", lambda: dynamodb.remove(dynamodb.parked(CONSUMER, ALICE)[0]))
     assert "first record changed" in run(*command, status=status).err
     assert [each.data for each in dynamodb.parked(CONSUMER, ALICE)] == [b'{"cents": 11}']
+
+
+def test_the_next_record_is_safe_if_the_first_is_handled_just_before_the_skip(
+    incident, run, function, dynamodb, monkeypatch
+):
+    invoke = function_redrive.invoke
+
+    def after_a_retry(*request):
+        dynamodb.remove(dynamodb.parked(CONSUMER, ALICE)[0])
+        return invoke(*request)
+
+    monkeypatch.setattr(function_redrive, "invoke", after_a_retry)
+    assert "Nothing was skipped" in run("redrive", *KEY, "--skip-first", "x", "--yes").out
+    assert function.billed == [11]
 
 
 def test_a_record_that_a_redrive_is_running_is_not_replaced(incident, run, function, monkeypatch):

@@ -27,9 +27,9 @@ from tests.shardlane.flows.parking_world import (
 from tests.shardlane.histories import bugs
 
 
-def history(seed: int, weather: Weather, store: Any = None, *, records: int = 24) -> list[str]:
+def history(seed: int, weather: Weather, store: Any = None, **size: int) -> list[str]:
     store = store if store is not None else MemoryParkingStore()
-    with played(World(Random(seed), store, weather, records=records)) as broken:
+    with played(World(Random(seed), store, weather, **size)) as broken:
         return broken
 
 
@@ -168,7 +168,9 @@ def test_ignoring_a_hold_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_reading_a_page_only_once_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardlane.parking.hold.takewhile", lambda agrees, page: page)
-    assert _caught(lambda seed: history(seed, Weather(torn_page=0.5, redrives=1)))
+    assert _caught(
+        lambda seed: history(seed, Weather(torn_page=0.5, redrives=1), keys=1, records=40)
+    )
 
 
 def _caught(play: Callable[[int], list[str]]) -> bool:

@@ -148,6 +148,10 @@ def _setting(random: Random, seed: int) -> Setting:
         concurrency=random.choice([None, None, 1]),
         undocumented=Undocumented(
             first_reported_is_halved=Random(f"{seed}/halved").random() < 0.5,
+            unknown_identifier=Random(f"{seed}/unknown").choice(["fail-batch", "ignore"]),
+            progress_restarts_retries=Random(f"{seed}/progress").random() < 0.8,
+            partial_split_is_free=Random(f"{seed}/split").random() < 0.5,
+            age_takes_whole_batch=Random(f"{seed}/age").random() < 0.2,
         ),
         # Five draws: each seed goes on meaning the history that it always meant.
         timeout_s=[random.choice([3.0, 6.0]) for _ in range(5)][-1],

@@ -429,6 +429,13 @@ def test_the_first_record_can_be_skipped_for_good(caplog: pytest.LogCaptureFixtu
     assert f"skipped {sequence(0)}: test data, ticket 4711" in caplog.text
 
 
+def test_a_repeated_request_skips_only_the_named_record():
+    billing = Billing(lot_with(0, 1), broken)
+    results = [billing.redrive([ALICE], skip_first="test", skip_rev="rev-0") for _ in range(2)]
+    assert [each[ALICE]["skipped"] for each in results] == [1, 0]
+    assert [each.rev for each in billing.store.parked(CONSUMER, ALICE)] == ["rev-1"]
+
+
 # --- the event ----------------------------------------------------------------------------------
 
 

@@ -79,7 +79,9 @@ def test_the_previous_release_redrives_what_the_current_one_parked(dynamodb):
     for position, data in zip((0, 1, 2, 2), payloads, strict=True):
         billing.invoke({"Records": [entry(position, "alice", data)]})
     billing.redrive()
-    old_function(dynamodb, lambda record: seen.append(record.data))(redrive_event([ALICE]))
+    old_function(dynamodb, lambda record: seen.append(record.data))(
+        redrive_event([ALICE], skip_rev="ignored")
+    )
     assert seen == payloads
     assert not {"gate", "lot", "part"} & set(items(dynamodb))
 

@@ -10,6 +10,8 @@ from shardlane.errors import RedriveRefused
 from shardlane.record import OURS, Record
 
 REDRIVE = "redrive"
+SKIP_REV = "skip_rev"
+"""Stands beside the request, inside which release 1c19683 would reject it."""
 _DUE = "due"
 
 
@@ -17,6 +19,7 @@ def redrive_event(
     keys: Sequence[str] | None = None,
     *,
     source_arn: str = "arn:aws:kinesis:us-east-1:000000000000:stream/none",
+    skip_rev: str | None = None,
     **more: Any,
 ) -> dict[str, Any]:
     """Create an event that makes a function redrive parked keys, as the deployed schedule does.
@@ -27,6 +30,7 @@ def redrive_event(
     Args:
         keys: The hashes (``key_hash``) of the keys to redrive. By default, all keys that are due.
         source_arn: The stream ARN of the placeholder record.
+        skip_rev: Restricts ``skip_first`` to the parked record that has this ``rev``.
         **more: ``consumer`` makes a function with another parking lot reject the event.
             ``skip_first`` deletes the first record of each key and logs the given reason.
             ``time_ms`` replaces the current time, for tests.
@@ -45,11 +49,13 @@ def redrive_event(
         arrival_ms=0,
         source_arn=source_arn,
     )
-    entry = {
+    entry: dict[str, Any] = {
         **placeholder.to_event(),
         "eventID": f"{placeholder.shard_id}:{uuid.uuid4()}",
         OURS: {REDRIVE: {"keys": _DUE if keys is None else list(keys)} | more},
     }
+    if skip_rev is not None:
+        entry[OURS][SKIP_REV] = skip_rev
     return {"Records": [entry]}
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, Unpack
 
 from shardlane.clock import Clock
 from shardlane.errors import RedriveRefused
-from shardlane.parking.events import REDRIVE, parse_request
+from shardlane.parking.events import REDRIVE, SKIP_REV, parse_request
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.redrive import Redrive
@@ -53,6 +53,7 @@ def open_redrive(
         policies,
         keys=request.keys,
         skip_first=request.skip_first,
+        skip_rev=entries[0][OURS].get(SKIP_REV),
         time_ms=request.time_ms,
         **settings,
     )

@@ -87,6 +87,8 @@ class Redrive:
     """Instead of ``keys``: flowing keys, each with the number of records to redrive."""
     skip_first: str = ""
     """The reason for deleting each key's first record without handling it."""
+    skip_rev: str | None = None
+    """If set, only the record with this ``rev`` may be skipped."""
     time_ms: float | None = None
     """The current time, if it is not the clock's."""
     budget_s: float = math.inf
@@ -301,7 +303,8 @@ class Redrive:
             is_healthy = hold.before.flowing or hold.report.handled
             limit = self._claim_size(hold) * (READ_AHEAD if is_healthy else 1)
             hold.read_page(min(limit, self._quota_left(hold)))
-        if self.skip_first and hold.page and not hold.report.skipped:
+        may_skip = self.skip_first and hold.page and not hold.report.skipped
+        if may_skip and self.skip_rev in (None, hold.page[0].rev):
             number = hold.page[0].sequence_number
             self._log.warning("Redrive skipped %s: %s", number, self.skip_first)
             hold.report.skipped = 1
