@@ -91,6 +91,8 @@ class World:
     records: int = 24
     keys: int = 2
     batch_size: int = 3
+    one_bad_in: int = 4
+    """With few bad records, redrives catch up with the records that are being parked."""
     entrypoint: bool = False
     """Whether the function is decorated, and writes its effects after the batch."""
     other_keys: int = 0
@@ -109,7 +111,7 @@ class World:
     def __post_init__(self) -> None:
         self.turns = Turns(self.random)
         self.key_of = [f"k{self.random.randrange(self.keys)}" for _ in range(self.records)]
-        poison = self.random.sample(range(self.records), k=self.records // 4)
+        poison = self.random.sample(range(self.records), k=self.records // self.one_bad_in)
         self.failures = Counter({position: self.random.choice((1, 1, 3)) for position in poison})
         self._weather = self.weather
         self._redriving: dict[str, set[int]] = {}
@@ -211,6 +213,8 @@ class World:
                 size = max(1, size // 2)  # It timed out or failed, so the batch is bisected.
                 continue
             size = self.batch_size
+            for _ in range(self.random.choice((0, 20))):
+                self.turns.pause()
             failures = answer[0]["batchItemFailures"]
             if failures:
                 self.checkpoint = (int(failures[0]["itemIdentifier"]) - FIRST) // 7
@@ -411,7 +415,10 @@ def _position(record: Any) -> int:
 def varied(seed: int, store: Any, weather: Weather) -> World:
     """Return a world whose function and lot size also depend on the seed."""
     other_keys = 150 if seed % 4 >= 2 else 0
-    return World(Random(seed), store, weather, entrypoint=seed % 2 == 1, other_keys=other_keys)
+    traffic = {"keys": 1, "one_bad_in": 12} if seed % 8 >= 4 else {}
+    return World(
+        Random(seed), store, weather, entrypoint=seed % 2 == 1, other_keys=other_keys, **traffic
+    )
 
 
 @contextmanager

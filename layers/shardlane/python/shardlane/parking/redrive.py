@@ -398,7 +398,10 @@ class Redrive:
             values["ParkedKeys"] = census.keys
             values["RestingKeys"] = census.resting
             values["OldestParkedKeyAge"] = max(0.0, now_ms - since_ms) / 1000
-        if self.publish is not None and any(values.values()):
+        if not any(values.values()):
+            # The gauges of an empty lot end its alarms. Idle counters would only add cost.
+            values = {name: 0 for name in values if name not in names}
+        if self.publish is not None and values:
             self.publish(values)
 
     @contextmanager
