@@ -1,15 +1,15 @@
 """A pytest fixture that runs your handler behind an event source mapping, in virtual time.
 
-No Docker, no network, milliseconds a test::
+It needs neither Docker nor a network::
 
-    def test_a_bad_order_is_given_up_alone(kinesis_mapping):
+    def test_a_bad_order_is_discarded_alone(kinesis_mapping):
         trial = kinesis_mapping(my_app.handler, bisect_batch_on_function_error=True,
                                 maximum_retry_attempts=2, report_batch_item_failures=True)
         trial.put_all([({"id": 1}, "alice"), ("not JSON", "bob"), ({"id": 2}, "carol")])
         trial.settle()
         assert trial.on_failure[0]["KinesisBatchInfo"]["batchSize"] == 1
 
-Installed with ``shardlane-lab``, pytest finds it by itself.
+pytest loads the plugin automatically when ``shardlane-lab`` is installed.
 """
 
 from __future__ import annotations
@@ -42,17 +42,21 @@ class MappingTrials:
     def __call__(
         self, handler: Handler, *, config: MappingConfig | None = None, **options: Any
     ) -> MappingTrial:
-        """A stream, a mapping that reads it, and ``handler(event, context)`` behind it.
+        """Create a stream and a mapping that invokes ``handler(event, context)``.
 
-        ``options`` are fields of ``MappingConfig`` (the mapping's parameters) and of
-        ``TrialSettings`` (``source="efo"``, ``shards=2``, ``timeout_s=5`` …). ``config`` is a
-        whole mapping instead, for example one of your own template
-        (``read_assembly(folder).mappings[0].config``).
+        By default the mapping starts at TRIM_HORIZON, reads partial batch responses, bisects failed
+        batches and reports discarded ones in ``trial.on_failure``. Parking tables are replaced with
+        in-memory stores, and a handler that has one receives a redrive event every minute.
 
-        Where it is not said otherwise the mapping starts at TRIM_HORIZON and is otherwise the one
-        that this project deploys: partial responses are read, failed batches bisected, and what is
-        given up goes to a queue (``trial.on_failure``). What the handler parks is tried again once
-        a minute; a parking lot that names a table has one in memory meanwhile.
+        Args:
+            handler: The Lambda function handler.
+            config: A complete mapping, such as ``read_assembly(folder).mappings[0].config``.
+            **options: Fields of ``MappingConfig`` (``batch_size=10``) or of ``TrialSettings``
+                (``source="efo"``, ``shards=2``, ``timeout_s=5``).
+
+        Raises:
+            TypeError: An option is unknown.
+            MappingError: A mapping parameter is out of range.
         """
         from shardlane_lab.aws.trial import MappingTrial, split_options
 

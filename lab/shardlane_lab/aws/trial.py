@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import inspect
 import json
 import logging
 import random
@@ -16,9 +17,12 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal, TypeVar
 
+from shardlane import KeyedBatchProcessor
+from shardlane.clock import SystemClock
+from shardlane.deprecation import warn_deprecated
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.redrive import redrive_event
-from shardlane.testing import parked_lots, without_tables
+from shardlane.testing import opened_lots, parked_lots, without_tables
 from shardlane_lab.aws.batches import handled_count
 from shardlane_lab.aws.functions import DurationOf, Handler, InProcessFunction
 from shardlane_lab.aws.mapping import (
@@ -87,7 +91,7 @@ class TrialSettings:
     """What goes wrong between the stream and the mapping."""
     destination_fails: bool = False
     redrives: bool = False
-    """Whether parked keys are tried again, as the deployed schedule does it once a minute."""
+    """Whether a handler with a parking lot receives the schedule's redrive event every minute."""
     start_now: bool = True
     """``False``: the mapping starts when the test says ``start``."""
     seed: int = 0
@@ -105,8 +109,9 @@ def split_options(
     unknown = sorted(set(options) - parameters - settings)
     if unknown:
         raise TypeError(
-            f"unknown: {', '.join(unknown)}; a mapping has {', '.join(sorted(parameters))}; "
-            f"a trial has {', '.join(sorted(settings))}"
+            f"unknown options: {', '.join(unknown)}; "
+            f"mapping options: {', '.join(sorted(parameters))}; "
+            f"trial options: {', '.join(sorted(settings))}"
         )
     return (
         replace(config or RECOMMENDED, **{k: v for k, v in options.items() if k in parameters}),
@@ -114,8 +119,30 @@ def split_options(
     )
 
 
+class _Checkpoint(dict[str, Any]):
+    """A ``StartingPosition`` that also has the deprecated attributes."""
+
+    @property
+    def sequence_number(self) -> str:
+        warn_deprecated("checkpoint.sequence_number", 'checkpoint["SequenceNumber"]')
+        return str(self["SequenceNumber"])
+
+    @property
+    def timestamp_ms(self) -> float:
+        warn_deprecated("checkpoint.timestamp_ms", 'checkpoint["Timestamp"] (seconds)')
+        return float(self["Timestamp"]) * 1000
+
+
 class MappingTrial:
-    """Close it, or use it in a ``with`` statement. ``config`` is the mapping's."""
+    """A stream and an event source mapping that invokes a handler, in virtual time.
+
+    The ``kinesis_mapping`` fixture creates and closes trials. Elsewhere, use a ``with`` statement.
+
+    Args:
+        handler: The Lambda function handler.
+        config: The parameters of the mapping.
+        settings: The stream, the function and any injected faults.
+    """
 
     def __init__(
         self, handler: Handler, config: MappingConfig, settings: TrialSettings | None = None
@@ -130,6 +157,10 @@ class MappingTrial:
         self._last_put: dict[str, str] = {}
         self._handled: list[str] = []
         """Sequence numbers."""
+        self._waiting: list[str] = []
+        """The sequence numbers that were parked after the last invocation."""
+        self._has_lot = _refers_to_a_lot(handler)
+        self._skipped_s = -LONGEST_SETTLE_S  # a shared processor has been idle since the last test
         self._texts: dict[str, str] = {}
         """By sequence number, of every record that the handler was given."""
         self._checkpoints = Checkpoints(on_save=self._news.set)
@@ -157,7 +188,7 @@ class MappingTrial:
         self._ignored: FailuresIgnored | None = None
         self._lots = contextlib.ExitStack()
         self._lots.enter_context(without_tables())
-        self._others = _parked() if self.settings.redrives else []
+        self._others = set(_parked() if self.settings.redrives else ())
         """Left by another trial of this test."""
         self._redriving = self.do(self._started(self._redrive()))
         if self.settings.start_now:
@@ -238,9 +269,9 @@ class MappingTrial:
         self.do(self._pass_until(condition, within_s))
 
     def settle(self, within_s: float = LONGEST_SETTLE_S) -> None:
-        """Lets time pass until every record put so far is handled, filtered out or given up.
+        """Lets time pass until every record put so far is handled, filtered out or discarded.
 
-        Raises ``TimeoutError`` that says what is left and what the last invocation came to, and
+        Raises ``TimeoutError`` with the remaining shards and the last invocation's result, and
         ``FailuresIgnored`` if the handler reported failures that this mapping does not read.
         """
         try:
@@ -265,16 +296,16 @@ class MappingTrial:
 
     @property
     def checkpoints(self) -> Mapping[str, Position]:
-        """Where the mapping would go on, by shard id: a ``StartingPosition``, or ``SHARD_END``."""
-        return self._checkpoints.shards
+        """Where the mapping would resume, by shard id: a ``StartingPosition``, or ``SHARD_END``."""
+        shards = self._checkpoints.shards.items()
+        return {shard: at if at is SHARD_END else _Checkpoint(at) for shard, at in shards}
 
     def handled(self) -> list[str]:
-        """The data of every record that the handler handled, as text, in order: not of those that
-        it failed at, reported or parked, nor of those behind them."""
+        """The payloads, as text and in order, of the records that are settled and not parked."""
         return [self._texts[each] for each in self._handled]
 
     def given(self) -> list[str]:
-        """The data of every record that the handler was given, as text, in order, repeats too."""
+        """The payloads, as text and in order, of all delivered records, including duplicates."""
         return [_text(record) for each in self.invocations for record in each.records]
 
     def metric(self, name: str) -> list[float]:
@@ -320,14 +351,14 @@ class MappingTrial:
 
     async def _invoke(self, event: dict[str, Any]) -> InvokeResult:
         begun_s = self.now_s
-        result = await self._function.invoke(event)
+        result = await self._call_function(event)
         made = Invocation(begun_s, event, result)
         self.invocations.append(made)
         if result.error is not None:  # pytest shows it beside a test that failed because of it
             _log.error("the function failed: %s", dict(result.error))
         self._texts |= {each["kinesis"]["sequenceNumber"]: _text(each) for each in made.records}
         done = handled_count(result, made.sequence_numbers, self.config) or 0
-        parked = [number for _, number in self._parked()] if self.settings.redrives else ()
+        parked = set(self._waiting)
         self._handled += [each for each in made.sequence_numbers[:done] if each not in parked]
         if not self.config.report_batch_item_failures and isinstance(result.payload, dict):
             reported = result.payload.get("batchItemFailures")
@@ -340,23 +371,36 @@ class MappingTrial:
         return asyncio.get_running_loop().create_task(work)
 
     async def _redrive(self) -> None:
-        """Beside the mapping; a handler that parks nothing never hears of it."""
+        """Play the deployed schedule, which invokes the function even when nothing is parked."""
         while self.settings.redrives:
             await asyncio.sleep(60)
-            before = self._parked()
-            if before:
-                event = redrive_event(source_arn=self.stream_arn, time_ms=wall_ms())
-                with contextlib.suppress(InvocationRefused):
-                    await self._function.invoke(event)
-                after = self._parked()
-                self._handled += [each[1] for each in before if each not in after]
+            if not self._has_lot:
+                continue
+            source_arn = self.consumer_arn or self.stream_arn
+            with contextlib.suppress(InvocationRefused):
+                event = redrive_event(source_arn=source_arn, time_ms=wall_ms())
+                result = await self._call_function(event)
+                if result.error is not None:
+                    _log.error("the function failed on a redrive event: %s", dict(result.error))
+            self._news.set()
 
-    def _parked(self) -> list[tuple[ParkingLot, str]]:
-        return [each for each in _parked() if each not in self._others]
+    async def _call_function(self, event: dict[str, Any]) -> InvokeResult:
+        SystemClock.skipped_s += self.now_s - self._skipped_s
+        self._skipped_s = self.now_s
+        opened = len(opened_lots())
+        result = await self._function.invoke(event)
+        if self.settings.redrives:
+            parked = [each[1] for each in _parked() if each not in self._others]
+            self._has_lot |= bool(parked) or len(opened_lots()) > opened
+            still = set(parked)
+            released = dict.fromkeys(each for each in self._waiting if each not in still)
+            self._handled += [each for each in released if each in self._texts]
+            self._waiting = parked
+        return result
 
     async def _take_message(self, message: dict[str, Any]) -> None:
         if self.settings.destination_fails:
-            raise ConnectionError("the destination does not answer")
+            raise ConnectionError("the destination is unavailable")
         self.on_failure.append(message)
         self._news.set()
 
@@ -385,7 +429,7 @@ class MappingTrial:
         return [
             shard_id
             for shard_id, number in self._last_put.items()
-            if not _reached(self.checkpoints.get(shard_id, {}), number)
+            if not _reached(self._checkpoints.shards.get(shard_id, {}), number)
         ]
 
     def _unsettled(self, within_s: float) -> str:
@@ -395,6 +439,19 @@ class MappingTrial:
             answer = last.payload if last.error is None else dict(last.error)
             came_to = f"the last of {len(self.invocations)} invocations gave {answer}"
         return f"not settled within {within_s:g} s: {', '.join(self._behind())}; {came_to}"
+
+
+def _refers_to_a_lot(handler: Handler) -> bool:
+    """Whether the handler's code names a processor that parks. Otherwise its first batch tells."""
+    function = inspect.unwrap(handler)
+    if not inspect.isfunction(function):
+        return False
+    try:
+        names = inspect.getclosurevars(function)
+    except ValueError:  # it refers to a variable that is not assigned yet
+        return False
+    values = (*names.nonlocals.values(), *names.globals.values())
+    return any(isinstance(each, KeyedBatchProcessor) and each.lot is not None for each in values)
 
 
 def _parked() -> list[tuple[ParkingLot, str]]:

@@ -86,15 +86,15 @@ def test_loading_the_plugin_loads_nothing_heavy() -> None:
 
 
 def test_an_unknown_option_lists_what_there_is(kinesis_mapping: MappingTrials) -> None:
-    with pytest.raises(TypeError, match=r"unknown: batchsize; a mapping has batch_size, .*") as it:
+    with pytest.raises(TypeError, match=r"batchsize; mapping options: batch_size, .*") as it:
         kinesis_mapping(lambda _event, _context: None, batchsize=3)
-    assert "a trial has concurrency, " in str(it.value)
+    assert "trial options: concurrency, " in str(it.value)
 
 
 def test_a_parameter_outside_its_range_is_refused_as_in_a_template(
     kinesis_mapping: MappingTrials,
 ) -> None:
-    with pytest.raises(MappingError, match="BatchSize is 0, allowed: 1 to 10000"):
+    with pytest.raises(MappingError, match="BatchSize must be an integer from 1 to 10000, got 0"):
         kinesis_mapping(lambda _event, _context: None, batch_size=0)
 
 

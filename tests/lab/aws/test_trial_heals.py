@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import FailurePolicy, KeyedBatchProcessor, Record
+from shardlane import FailurePolicy, KeyedBatchProcessor, Record, is_redrive
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane_lab.pytest_plugin import MappingTrials
@@ -66,3 +67,40 @@ def test_a_lot_that_names_a_table_is_in_memory_while_a_test_runs(kinesis_mapping
     failing.clear()
     trial.run(120)
     assert trial.handled() == ["2", "1", "3"]
+
+
+def test_the_schedule_invokes_a_function_with_a_lot_even_when_nothing_is_parked(kinesis_mapping):
+    lot = ParkingLot(table="orders-parking", consumer="billing")
+    processor, events = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot)), []
+
+    def handler(event, context):
+        events.append(event)
+        return process_partial_response(event, print, processor, context)
+
+    kinesis_mapping(handler).run(190)
+    kinesis_mapping(processor.entrypoint(handler)).run(190)
+    kinesis_mapping(lambda event, context: events.append(event)).run(190)
+    assert [is_redrive(event) for event in events] == [True] * 3
+    assert len({event["Records"][0]["eventID"] for event in events}) == 3
+
+
+def test_parking_credit_follows_virtual_time(kinesis_mapping):
+    lot = ParkingLot(table="orders-parking", consumer="billing")
+    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot, attempts=1))
+
+    def handle(record):
+        if record.partition_key != "carol":
+            raise ConnectionError
+
+    trial = kinesis_mapping(lambda event, _: process_partial_response(event, handle, processor))
+    trial.put_all([("1", "alice"), ("2", "bob"), ("3", "carol")])
+    trial.run(50)
+    assert trial.handled() == ["3"]
+
+
+def test_a_checkpoint_keeps_its_deprecated_attribute(kinesis_mapping):
+    trial = kinesis_mapping(lambda event, context: None)
+    number = trial.put("1")
+    trial.settle()
+    with pytest.warns(DeprecationWarning, match="SequenceNumber"):
+        assert trial.checkpoints["shardId-000000000000"].sequence_number == number
