@@ -4,6 +4,7 @@ Each function is built from real libraries and reports its effects. They must be
 healthy batch, and again after a key was parked and redriven.
 """
 
+import asyncio
 import io
 import json
 import sqlite3
@@ -18,8 +19,10 @@ from aws_lambda_powertools import Logger, Tracer
 from aws_lambda_powertools.metrics import EphemeralMetrics
 from aws_lambda_powertools.utilities import idempotency
 from aws_lambda_powertools.utilities.batch import (
+    AsyncBatchProcessor,
     BatchProcessor,
     EventType,
+    async_process_partial_response,
     process_partial_response,
 )
 from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
@@ -38,6 +41,8 @@ from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
 
 KEYS = "abcabc"
+
+xray_recorder.emitter._socket.close()  # opened on import; the tests use an in-memory emitter
 
 
 def with_sqlite(processor, read, stack):
@@ -290,3 +295,18 @@ def test_raise_on_entire_batch_failure(kind):
     assert "unknown customer" in str(raised.value)
     response = process_partial_response(event_of("ba"), partial(read_unless, "a"), processor)
     assert reported(response) == 1
+
+
+@pytest.mark.parametrize("kind", [AsyncBatchProcessor, KeyedBatchProcessor])
+def test_a_decorated_async_handler_runs_on_the_functions_event_loop(kind, monkeypatch):
+    monkeypatch.setenv("LAMBDA_TASK_ROOT", "/var/task")
+    loops = []
+
+    async def handler(record):
+        loops.append(asyncio.get_running_loop())
+
+    decorated = wraps(handler)(lambda **arguments: handler(arguments["record"]))
+    with asyncio.Runner() as runner:
+        loop = runner.get_loop()
+        async_process_partial_response(event_of("a"), decorated, kind(EventType.KinesisDataStreams))
+    assert loops == [loop]

@@ -10,6 +10,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from aws_lambda_powertools.utilities.data_classes import KinesisStreamEvent
 
 from shardlane import Drop, FailurePolicy, SettingsError, is_redrive
+from shardlane.parking.operations import replace_first
 from shardlane.parking.redrive import redrive_event
 from tests.support.entries import Context, event_of, reported
 from tests.support.packed import packed
@@ -87,7 +88,7 @@ def test_records_stay_parked_until_the_function_returns():
 @pytest.mark.parametrize("error", [ValueError("bad row"), Drop("not from a record handler")])
 def test_a_row_that_fails_the_write_blocks_only_the_rest_of_its_key(error):
     def policy(lot):
-        return {ValueError: FailurePolicy.drop(), Exception: FailurePolicy.park(lot)}
+        return {ValueError: FailurePolicy.drop(), Exception: FailurePolicy.park(lot, attempts=1)}
 
     billing = Billing(policy=policy, workers=2).park(ROWS)
     billing.check = rejecting(3, error)
@@ -248,3 +249,54 @@ def test_an_async_function_is_rejected():
 
     with pytest.raises(SettingsError, match="synchronous"):
         Deployment().processor.entrypoint(function)
+
+
+def test_the_handlers_error_is_kept_when_the_function_fails_because_of_it():
+    billing = Billing().park(ROWS[::2])
+    billing.unknown, billing.check = {"a"}, lambda rows, event: rows[0]
+    billing.redrive()
+    assert len(billing.events) == 2
+    assert billing.app.records()["a"][0].reason == "LookupError: unknown customer"
+
+
+def test_a_busy_key_is_drained_by_its_batches_and_survives_a_failing_write():
+    billing = Billing().park([("a", n) for n in range(100)])
+    billing.check = lambda rows, event: billing.app.clock.sleep_s(20)
+    billing.redrive()
+    assert billing.written == list(range(50))
+    billing.check = rejecting(75, ConnectionError())
+    for start in (100, 110):
+        event = event_from([("a", n) for n in range(start, start + 10)], start)
+        assert reported(billing.function(event, Context())) is None
+        assert billing.app.processor.outcome.parked == 10
+        assert billing.written == list(range(70))
+    billing.check = lambda rows, event: None
+    billing.redrive()
+    assert (billing.written, billing.app.parked()) == (list(range(120)), {})
+
+
+@pytest.mark.parametrize(
+    ("prepare", "pairs", "payload"),
+    [(gunzip, ZIPPED, gzip.compress(b"9")), (split, [("outer", MIXED)], b"9")],
+    ids=["original", "part"],
+)
+def test_a_replaced_payload_reaches_the_handler(prepare, pairs, payload):
+    billing = Billing(prepare).park(pairs)
+    replace_first(billing.app.store, billing.app.records()["a"][0], payload)
+    billing.redrive()
+    assert billing.written == [0, 2, 9, 1, 3]
+
+
+@pytest.mark.parametrize("reports", [False, True])
+def test_a_key_is_held_until_its_earlier_records_are_written(reports):
+    app, holders = Deployment(), []
+
+    @app.processor.entrypoint
+    def function(event, context):
+        response = process_partial_response(event, lambda r: 1 / r.json(), app.processor, context)
+        holders.extend(key.key for key in app.store.keys("orders") if key.holder)
+        return {"batchItemFailures": [{"itemIdentifier": "0"}]} if reports else response
+
+    function(event_from([("a", 1), ("a", 0), ("b", 0)]), Context())
+    assert holders == ["a"]
+    assert any(key.holder for key in app.store.keys("orders")) == reports

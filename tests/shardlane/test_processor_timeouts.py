@@ -7,11 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy
 from shardlane.parking.redrive import redrive_event
 from tests.support.entries import Context, event_of, reported
-from tests.support.parking_function import Deployment
+from tests.support.packed import packed
+from tests.support.parking_function import Deployment, event_from
 
 
 @pytest.fixture(autouse=True)
@@ -127,3 +129,29 @@ def test_a_late_record_that_kills_the_process_is_parked(settings):
         with suppress(KeyboardInterrupt):
             app.function(handler)(event_of("a"), Context())
     assert app.records()["a"][0].reason.startswith("ProcessCrashed")
+
+
+def test_a_late_aggregate_runs_one_record_at_a_time_only_after_a_crash():
+    app, calls = Deployment(bulk_size=10), []
+    app.clock.now_s = 1_780_000_100
+
+    def handler(records):
+        calls.append("".join(record.partition_key for record in records))
+        if "x" in calls[-1]:
+            raise KeyboardInterrupt
+
+    for keys in ["abc"] * 2 + ["axc"] * 4:
+        with suppress(KeyboardInterrupt):
+            app.function(handler)(event_from([("k", packed([(key, b"1") for key in keys]))]))
+    assert calls == ["abc", "abc", "axc", "a", "x", "a", "x", "a", "c"]
+    assert app.parked() == {"x": 1}
+
+
+def test_the_entrypoint_supplies_the_deadline_if_the_function_omits_the_context():
+    app = Deployment()
+
+    @app.processor.entrypoint
+    def function(event, context):
+        return process_partial_response(event, lambda _: app.clock.sleep_s(14), app.processor)
+
+    assert reported(function(event_of("abc"), Context())) == 2

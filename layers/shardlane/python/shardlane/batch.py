@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
+from math import isinf
 from typing import TYPE_CHECKING, Any
 
 from shardlane.bulk import ISOLATE_AFTER_S, BulkSizes
@@ -39,6 +41,9 @@ MAX_FAILURES_SHOWN = 5
 FAIR_SHARE = 0.5
 """A record is blamed for a timeout only if it used this share of the invocation's time. Otherwise
 it is delivered again, and then runs first."""
+DEFAULT_HOLD_MS = 60_000.0
+"""How long the function is assumed to keep running when there is no Lambda context."""
+RELEASE_TIMEOUT_S = 10.0
 
 
 @dataclass(slots=True)
@@ -72,7 +77,6 @@ class Batch:
         credit: Credit | None = None,
         bulk: BulkSizes | None = None,
         source: SourceEvent | None = None,
-        counts_attempts: bool = False,
         measures_latency: bool = False,
     ) -> None:
         self.records = records
@@ -85,7 +89,7 @@ class Batch:
         self._draw = draw
         self._bulk = bulk
         self._source = source
-        self.counts_attempts = counts_attempts
+        self.counts_attempts = False
         """Whether each call is counted in the parking lot, to detect a record that crashes."""
         self.latencies_ms: dict[int, float] | None = {} if measures_latency else None
         self.lock = threading.Lock()
@@ -267,6 +271,11 @@ class Batch:
             error.__cause__ = interruption  # its traceback shows where the handler hung
             self._overrun(self._groups.get(position) or [position], error, ran_s)
 
+    def release_holds(self) -> None:
+        """After the function returned, allow redrives of the keys that this batch parked."""
+        until_s = min(self.deadline.answer_s, self.clock.monotonic_s() + RELEASE_TIMEOUT_S)
+        self.settlement.release_holds(until_s)
+
     def outcome(self) -> BatchOutcome:
         with self.lock:
             unsettled = self.schedule.unsettled()
@@ -323,6 +332,18 @@ class Batch:
             return record
         return self._source.to_park(record, len(self.records.positions[record.sequence_number]))
 
+    def _hold_ms(self, position: int) -> float:
+        """How long a redrive of this record could overtake earlier ones that the function has yet
+        to write. Only ``entrypoint`` knows when the function returns."""
+        if self._source is None or self._first_positions[self.records.keys[position]] == position:
+            return 0.0
+        left_s = self.deadline.answer_s - self.clock.monotonic_s()
+        return DEFAULT_HOLD_MS if isinf(left_s) else max(1.0, left_s * 1000)
+
+    @cached_property
+    def _first_positions(self) -> dict[str, int]:
+        return {key: position for position, key in reversed(list(enumerate(self.records.keys)))}
+
     def _park_behind_its_key(self, position: int) -> bool:
         """Park the record and the next ones of its key. Return False if the key was released."""
         from shardlane.parking.stores import MOST_BEHIND
@@ -339,7 +360,9 @@ class Batch:
             return position in parked
 
     def _begin_attempt(self, position: int) -> Verdict | None:
-        verdict = self.settlement.begin_attempt(self._to_park(position))
+        verdict = self.settlement.begin_attempt(
+            self._to_park(position), hold_ms=self._hold_ms(position)
+        )
         if verdict is not None:
             self._count_attempt(position, ProcessCrashed(), 0.0)
         return verdict
@@ -423,8 +446,11 @@ class Batch:
         if last and settlement.lot is not None:
             settlement.lot = settlement.lot.until(self.deadline.answer_s)
         record, first = self._to_park(position), attempts.first_error
+        hold_ms = self._hold_ms(position)
         try:
-            return settlement.finish(record, error, attempts.count, last=last, first_error=first)
+            return settlement.finish(
+                record, error, attempts.count, last=last, first_error=first, hold_ms=hold_ms
+            )
         except ParkingError as rejection:
             return _cannot_park(rejection)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import signal
+import sys
 import traceback
 from collections.abc import Callable
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 from shardlane.record import Record
@@ -97,6 +98,34 @@ def is_async(handler: Handler) -> bool:
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(
         getattr(type(handler), "__call__", None)  # noqa: B004 - its kind, not whether it exists
     )
+
+
+def awaiting_wrapped(handler: Handler) -> Handler:
+    """Make a handler async again if a synchronous decorator hides its ``async def``."""
+    if is_async(handler) or not is_async(inspect.unwrap(handler)):
+        return handler
+
+    @wraps(handler)
+    async def awaiting(*args: Any, **kwargs: Any) -> Any:
+        result = handler(*args, **kwargs)
+        return await result if inspect.isawaitable(result) else result
+
+    return awaiting
+
+
+def current_trace() -> Callable[[], None]:
+    """Return a function that continues the caller's X-Ray trace on another thread.
+
+    Logger and OpenTelemetry use context variables, which each thread receives as a copy. The X-Ray
+    SDK behind Powertools' Tracer uses thread-local storage instead.
+    """
+    recorder: Any = getattr(sys.modules.get("aws_xray_sdk.core"), "xray_recorder", None)
+    # get_trace_entity() logs an error or raises when no segment is open.
+    storage = getattr(getattr(recorder, "context", None), "_local", None)
+    if not getattr(storage, "entities", None):
+        return lambda: None
+    entity = recorder.get_trace_entity()
+    return lambda: recorder.set_trace_entity(entity)
 
 
 def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> Call:

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
+from shardlane.batch import Batch
 from shardlane.bulk import MAX_BULK_SIZE
-from shardlane.calls import Handler, is_async
+from shardlane.calls import Handler, awaiting_wrapped, is_async
 from shardlane.clock import Clock, SystemClock, remaining_ms
 from shardlane.errors import ParkingError, ShardlaneError
 from shardlane.event import EventRecords, asks_for_redrive, is_redrive
@@ -31,7 +32,6 @@ from shardlane.workers import MAX_WORKERS
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
-    from shardlane.parking.keys import ParkedKey
     from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive import Redrive
     from shardlane.record import Model
@@ -52,6 +52,12 @@ class _Invocation(Processed):
         self.outcome: BatchOutcome | None = None
         self.batch_response: Any = {"batchItemFailures": []}
 
+    def is_overruled_by(self, response: Any) -> bool:
+        """Whether the function reported failures of its own, such as a failed write."""
+        reported = response.get("batchItemFailures") if isinstance(response, dict) else None
+        first = self.outcome and self.outcome.first_unsettled
+        return bool(reported) and reported != [{"itemIdentifier": first}]
+
 
 class _Local(threading.local):
     def __init__(self) -> None:
@@ -62,8 +68,9 @@ class _FunctionCall(NamedTuple):
     """What ``entrypoint`` shares with ``process`` while the function runs."""
 
     source: SourceEvent
+    context: Any
     replay: Replay | None
-    drain_quotas: dict[ParkedKey, int]
+    batches: list[Batch]
 
 
 def _per_thread(name: str) -> Any:
@@ -197,10 +204,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
         @wraps(function)
         def lambda_handler(event: Any, context: Any = None, *args: Any, **kwargs: Any) -> Any:
-            drain_quotas: dict[ParkedKey, int] = {}
+            batches: list[Batch] = []
 
             def call(event: Any, replay: Replay | None = None) -> Any:
-                shared = _FunctionCall(SourceEvent(event), replay, drain_quotas)
+                shared = _FunctionCall(SourceEvent(event), context, replay, batches)
                 token = self._function_call.set(shared)
                 try:
                     return function(event, context, *args, **kwargs)
@@ -210,9 +217,11 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             if is_redrive(event):
                 return self._replay(self._open_redrive(event["Records"], context), call)
             response = call(event)
-            if drain_quotas:
-                invocation = self._local.invocation
-                self._drain(drain_quotas, context, lambda run: self._replay(run, call))
+            invocation = self._local.invocation
+            if not invocation.is_overruled_by(response):
+                for batch in batches:
+                    batch.release_holds()
+                    self._drain(batch, context, lambda run: self._replay(run, call))
                 self._local.invocation = invocation
             return response
 
@@ -241,6 +250,8 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         invocation, call = self._local.invocation, self._function_call.get(None)
         if invocation.records is None:
             raise ShardlaneError("there is no batch to process: use process_partial_response")
+        if call is not None and invocation.lambda_context is None:
+            invocation.lambda_context = call.context
         if call is not None and call.replay is not None:
             self._process_replay(invocation.records, call.replay, call.source)
         elif asks_for_redrive(invocation.records):
@@ -253,12 +264,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     def async_process(self) -> list[tuple[Any, ...]]:
         """The same as ``process``, which accepts async handlers too."""
+        self.handler = awaiting_wrapped(self.handler)
         return self.process()
 
     def response(self) -> PartialItemFailureResponse:
         """Return the partial batch response for the batch that this thread processed last."""
         _ = self.outcome  # an empty response would acknowledge an unprocessed batch
-        return self.batch_response
+        response: PartialItemFailureResponse = self.batch_response
+        return response
 
     @property
     def outcome(self) -> BatchOutcome:
@@ -293,11 +306,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         invocation.add(batch, self)
         if self.raise_on_entire_batch_failure and outcome.failed:
             invocation.raise_if_nothing_settled(outcome)
-        if first is None and (quotas := batch.settlement.drain_quotas()):
-            if call is None:
-                self._drain(quotas, context, self._process_claims)
-            else:
-                call.drain_quotas.update(quotas)
+        if call is None:
+            self._drain(batch, context, self._process_claims)
+        else:
+            call.batches.append(batch)
 
     # --- records from the parking lot -----------------------------------------------------------
 
@@ -335,10 +347,11 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             run.commit(batch.attempted())
         return run.close()
 
-    def _drain(
-        self, quotas: dict[ParkedKey, int], context: Any, redrive: Callable[[Redrive], object]
-    ) -> None:
+    def _drain(self, batch: Batch, context: Any, redrive: Callable[[Redrive], object]) -> None:
         """Redrive busy keys after their batch, so that they drain faster than they fill."""
+        quotas = batch.settlement.drain_quotas()
+        if not quotas or batch.schedule.unsettled():
+            return
         from shardlane.parking.invocation import open_drain
 
         try:

@@ -151,23 +151,31 @@ class Delivery:
 
     def _send(self, indexes: list[int]) -> None:
         replay = Replay({index: self._claimed[index] for index in indexes}, self._may_start)
-        try:
-            response = self._invoke(replay)
-        except Exception as cause:
-            error = FunctionError(self._policies.reason(cause))
-            error.__cause__ = cause
-            self._narrow(indexes, error, can_split=not self._policies.is_outage(cause))
-            return
-        # The processor reports nothing in a redrive, so these failures are the function's own.
-        reports_failures = isinstance(response, Mapping) and response.get("batchItemFailures")
-        if reports_failures and (len(indexes) > 1 or replay.results.get(indexes[0]) is None):
-            self._narrow(indexes, FunctionError("the function reported it in batchItemFailures"))
+        error = self._call_function(replay)
+        # If every handler failed, the function lost nothing and their errors are the real cause.
+        only_failures = bool(replay.results) and not any(
+            is_settled(replay.results, index) for index in indexes
+        )
+        if error is not None and not only_failures:
+            self._narrow(indexes, error)
             return
         self._results |= replay.results
         for lane in self._lanes(indexes):
             rest = [index for index in lane if not is_settled(self._results, index)]
             if rest and rest[0] not in replay.passed:
                 self._send_singly(rest, was_alone=len(indexes) == 1)
+
+    def _call_function(self, replay: Replay) -> FunctionError | None:
+        try:
+            response = self._invoke(replay)
+        except Exception as cause:
+            error = FunctionError(self._policies.reason(cause))
+            error.__cause__ = cause
+            return error
+        # The processor reports nothing in a redrive, so these failures are the function's own.
+        if isinstance(response, Mapping) and response.get("batchItemFailures"):
+            return FunctionError("the function reported it in batchItemFailures")
+        return None
 
     def _send_singly(self, lane: list[int], *, was_alone: bool) -> None:
         if was_alone:
@@ -179,10 +187,11 @@ class Delivery:
             if not is_settled(self._results, index):
                 return
 
-    def _narrow(self, indexes: list[int], error: FunctionError, can_split: bool = True) -> None:
+    def _narrow(self, indexes: list[int], error: FunctionError) -> None:
         """Split by key, then within the key, so that one bad record blocks no other."""
-        lanes = self._lanes(indexes)
-        if len(indexes) == 1 or not can_split or not self._may_start():
+        lanes, cause = self._lanes(indexes), error.__cause__
+        is_outage = isinstance(cause, Exception) and self._policies.is_outage(cause)
+        if len(indexes) == 1 or is_outage or not self._may_start():
             self._results |= {lane[0]: error for lane in lanes}
             return
         middle = sum(map(len, lanes[: len(lanes) // 2])) or len(indexes) // 2

@@ -7,6 +7,7 @@ for records from the parking lot.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import isfinite
@@ -17,9 +18,9 @@ from shardlane.bulk import BulkSizes, Suspects
 from shardlane.calls import Call, Handler, bound_to, is_async
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
 from shardlane.credit import Credit
-from shardlane.errors import BadRecord
+from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
 from shardlane.event import EventRecords, marker_of
-from shardlane.policy import Policies
+from shardlane.policy import Action, Policies
 from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
 from shardlane.settlement import is_late
 from shardlane.source_event import SourceEvent
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     from shardlane.record import Model
     from shardlane.redrive_batch import RedriveBatch
 
+_WHOLE_AGGREGATE = 999_999_999
+"""A sub-sequence number that no real record has."""
 STORE_TIMEOUT_S = 30.0
 """How long an unavailable parking store is retried when there is no Lambda context."""
 
@@ -75,15 +78,18 @@ class Runner:
             credit=self._credit,
             bulk=self._bulk(records),
             source=source,
-            counts_attempts=lot is not None and self._may_have_crashed(records),
             measures_latency=self.latency_metric,
         )
         partition_keys: list[str] = []
         if self.key is not None:
             partition_keys = list(records.keys)
             batch.derive_keys(self._key_function(self.key))
-        if lot is None or batch.look_up_parked_keys(partition_keys):
-            self._call_handlers(batch, handler, context)
+        if lot is not None and not batch.look_up_parked_keys(partition_keys):
+            return batch
+        aggregate = None if lot is None else self._watch_for_crashes(batch, lot)
+        self._call_handlers(batch, handler, context)
+        if aggregate is not None:
+            batch.settlement.end_attempt(aggregate)
         return batch
 
     def run_redriven(
@@ -166,12 +172,26 @@ class Runner:
             return None
         return BulkSizes(self.bulk_size, records.sequence_numbers, self._suspects)
 
-    def _may_have_crashed(self, records: EventRecords) -> bool:
-        """Whether this looks like the batch that bisecting leaves after repeated crashes."""
-        if marker_of(records.entries[0]).get("count_attempts"):
-            return True
-        is_alone = records.sequence_numbers[0] == records.sequence_numbers[-1]
-        return is_alone and is_late(records.record(0), self.clock.wall_ms())
+    def _watch_for_crashes(self, batch: Batch, lot: OpenLot) -> Record | None:
+        """Count attempts if this looks like the batch that bisecting leaves after a crash.
+
+        An aggregate is first counted as a whole, under the identity that is returned. Two writes
+        for each of its records could make a healthy aggregate time out on every delivery.
+        """
+        records, numbers = batch.records, batch.records.sequence_numbers
+        is_forced = bool(marker_of(records.entries[0]).get("count_attempts"))
+        is_alone = numbers[0] == numbers[-1]
+        if not (is_forced or (is_alone and is_late(records.record(0), self.clock.wall_ms()))):
+            return None
+        if self.policies.of(ProcessCrashed()).action is Action.STOP:
+            return None
+        if is_forced or len(numbers) == 1:
+            batch.counts_attempts = True
+            return None
+        aggregate = Record.from_event(records.entries[0]).with_sub_sequence_number(_WHOLE_AGGREGATE)
+        with suppress(ParkingError):  # a table that rejects writes must not block healthy records
+            batch.counts_attempts = lot.count_attempt(aggregate) > 1
+        return aggregate
 
     def _open_lot(self, deadline: Deadline) -> OpenLot | None:
         if self.policies.lot is None:

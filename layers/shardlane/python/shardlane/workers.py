@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import sys
+import os
 import threading
+import warnings
 import weakref
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from math import isinf
 from typing import Any, Final, TypeVar
 
 from shardlane.batch import Batch
-from shardlane.calls import Call, attempt, attempt_async, failure, finished, is_async  # noqa: F401
+from shardlane.calls import Call, current_trace, failure, finished
 from shardlane.errors import BadRecord, ShardlaneError
 from shardlane.record import Record
 from shardlane.timer import HandlerInterrupted, Timer
@@ -143,28 +145,13 @@ def run_on_threads(batch: Batch, call: Call, workers: int) -> None:
     batch.finish_overrun()
 
 
-def _current_trace() -> Callable[[], None]:
-    """Return a function that continues the caller's X-Ray trace on another thread.
-
-    Logger and OpenTelemetry use context variables, which each thread receives as a copy. The X-Ray
-    SDK behind Powertools' Tracer uses thread-local storage instead.
-    """
-    recorder: Any = getattr(sys.modules.get("aws_xray_sdk.core"), "xray_recorder", None)
-    # get_trace_entity() logs an error or raises when no segment is open.
-    storage = getattr(getattr(recorder, "context", None), "_local", None)
-    if not getattr(storage, "entities", None):
-        return lambda: None
-    entity = recorder.get_trace_entity()
-    return lambda: recorder.set_trace_entity(entity)
-
-
 class _Threads:
     """The threads that call handlers, and the caller, who waits for them until it has to leave."""
 
     def __init__(self, batch: Batch, call: Call) -> None:
         self._batch = batch
         self._call = call
-        self._continue_trace = _current_trace()
+        self._continue_trace = current_trace()
         self._changed = threading.Condition(batch.lock)
         """For these threads: a record was finished, so that others may start."""
         self._over = threading.Condition(batch.lock)
@@ -314,6 +301,17 @@ class _Tasks:
                 pass
 
 
+def _function_loop() -> asyncio.AbstractEventLoop | None:
+    """In Lambda, return the thread's current event loop, as Powertools does: connection pools that
+    the function created during initialization are bound to it."""
+    if "LAMBDA_TASK_ROOT" in os.environ:
+        # Without a current loop, Python 3.12 warns and Python 3.14 raises.
+        with suppress(RuntimeError), warnings.catch_warnings(action="ignore"):
+            loop = asyncio.get_event_loop()
+            return None if loop.is_closed() else loop
+    return None
+
+
 class KeptLoop:
     """One event loop for all invocations of a thread: what a handler keeps, a client say, is bound
     to the loop on which it was first used, and a sandbox that was frozen goes on with it.
@@ -333,6 +331,8 @@ class KeptLoop:
                 "call the function on another thread, for example with asyncio.to_thread"
             )
         loop: asyncio.AbstractEventLoop | None = getattr(self._local, "loop", None)
+        if loop is None or loop.is_closed():
+            loop = self._local.loop = _function_loop()
         if loop is None:
             loop = self._local.loop = asyncio.new_event_loop()
             # Not a Runner: its close() runs the loop once more, and a collector may call this
