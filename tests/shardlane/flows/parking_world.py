@@ -91,6 +91,8 @@ class World:
     records: int = 24
     keys: int = 2
     batch_size: int = 3
+    max_turn_ms: float = 20
+    """With long turns, redrives run out of time and batches drain their keys."""
     one_bad_in: int = 4
     """With few bad records, redrives catch up with the records that are being parked."""
     entrypoint: bool = False
@@ -157,7 +159,7 @@ class World:
 
     def _blow(self) -> None:
         weather, random = self._weather, self.random
-        self.now_ms += random.uniform(0, 20)
+        self.now_ms += random.uniform(0, self.max_turn_ms)
         if random.random() < weather.jump:
             self.now_ms += HOLD_MS * 1.2
         if random.random() < weather.rest and not self._redriving:
@@ -415,7 +417,7 @@ def _position(record: Any) -> int:
 def varied(seed: int, store: Any, weather: Weather) -> World:
     """Return a world whose function and lot size also depend on the seed."""
     other_keys = 150 if seed % 4 >= 2 else 0
-    traffic = {"keys": 1, "one_bad_in": 12} if seed % 8 >= 4 else {}
+    traffic = {"keys": 1, "one_bad_in": 12, "max_turn_ms": 4} if seed % 8 >= 4 else {}
     return World(
         Random(seed), store, weather, entrypoint=seed % 2 == 1, other_keys=other_keys, **traffic
     )

@@ -567,7 +567,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         "lift",
         lifts_at_the_version_of_now,
         lambda: in_a_redrive.test_a_record_parked_behind_at_the_last_moment_is_redriven_too(
-            "after remove"
+            "after parked"
         ),
     ),
     "lifting compares the version": (

@@ -215,7 +215,7 @@ def test_a_key_whose_payload_is_gone_has_failed_and_holds_up_no_other(
 # --- races --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("moment", ["before lift", "after remove"])
+@pytest.mark.parametrize("moment", ["before lift", "after remove", "after parked"])
 def test_a_record_parked_behind_at_the_last_moment_is_redriven_too(moment: str) -> None:
     store, added = lot_with(0), list[object]()
     when, call = moment.split()

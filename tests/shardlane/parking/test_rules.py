@@ -314,10 +314,17 @@ def deliveries_until_settled(billing, event):
 
 
 def test_a_late_lone_record_is_parked_after_two_crashes():
+    billing = Billing(MemoryParkingStore(), raising(Killed()))
+    billing.clock.now_s += 31
+    assert deliveries_until_settled(billing, batch("a")) == 3
+    assert parked_names(billing) == {"a"}
+
+
+def test_the_killer_in_an_aggregate_is_parked_after_one_more_crash():
     billing = Billing(MemoryParkingStore(), raising(Killed(), "alice"))
     data = packed([("bob", b"1"), ("alice", b"2"), ("alice", b"3"), ("carol", b"4")])
     billing.clock.now_s += 31
-    assert deliveries_until_settled(billing, {"Records": [entry(0, "outer", data)]}) == 3
+    assert deliveries_until_settled(billing, {"Records": [entry(0, "outer", data)]}) == 4
     assert parked_names(billing) == {"alice"}
     first, second = billing.store.parked(CONSUMER, ALICE)
     assert (first.data, second.data) == (b"2", b"3")

@@ -88,8 +88,7 @@ class Hold:
         """Delete the first ``count`` records of the page."""
         for records in _transactions(self.page[:count]):
             if not self._lot.call(self._store.remove, *records):
-                # One is gone or was replaced. The key must be read again before it is lifted.
-                self.is_last_page = False
+                # One of them is gone or was replaced.
                 for record in records:
                     self._lot.call(self._store.remove, record)
         del self.page[:count]
@@ -97,6 +96,9 @@ class Hold:
     def lift(self) -> bool:
         """Delete the key if it has no records left and none was added since it was read."""
         if self.page or not self.is_last_page:
+            return False
+        # A record without its key would never be redriven, so only an empty read permits a lift.
+        if self._lot.call(self._store.parked, self.key.consumer, self.key.key_hash, 1):
             return False
         self.tried_to_lift = True
         return self._lot.call(self._store.lift, self.key)

@@ -19,7 +19,7 @@ from enum import Enum
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
 
-from shardlane.deprecation import renamed_attribute
+from shardlane.deprecation import warn_deprecated
 from shardlane.errors import ParkingError
 from shardlane.parking.keys import UNTRIED as UNTRIED
 from shardlane.parking.keys import Hint
@@ -187,9 +187,6 @@ class MemoryParkingStore:
     """
 
     blocking = False
-
-    gate = renamed_attribute("MemoryParkingStore.gate", "key")
-    gates = renamed_attribute("MemoryParkingStore.gates", "keys")
 
     def __init__(self, owns: Callable[[OwnerCheck], bool] = _owner) -> None:
         self._lock = threading.Lock()
@@ -371,6 +368,14 @@ class MemoryParkingStore:
     def save_sweep_state(self, consumer: str, state: str) -> None:
         with self._lock:
             self._sweep_states[consumer] = state
+
+    def gate(self, consumer: str, hash_: str) -> ParkedKey | None:
+        warn_deprecated("MemoryParkingStore.gate", "key")
+        return self.key(consumer, hash_)
+
+    def gates(self, consumer: str) -> list[ParkedKey]:
+        warn_deprecated("MemoryParkingStore.gates", "keys")
+        return self.keys(consumer)
 
     def _ids(self, consumer: str, after: str) -> Iterator[_Id]:
         return takewhile(lambda at: at[0] == consumer, self._keys.keys_after((consumer, after)))
