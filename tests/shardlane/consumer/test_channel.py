@@ -19,6 +19,7 @@ from shardlane.consumer.config import Bounds
 from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.errors import SettingsError
 from tests.shardlane.consumer.builders import Timed, number, raw, reading
+from tests.support.packed import packed
 
 
 def pages(channel: Timed, shards: list[ShardProgress], records: int) -> None:
@@ -415,6 +416,18 @@ def test_a_large_aggregate_does_not_overfill_the_channel() -> None:
     channel.offer(reading(), [raw(7, "outer", many)])
     assert channel.waiting == 4
     assert len(channel.worked_off()) == 20
+
+
+@pytest.mark.parametrize("first", [0, 1, 1_000, 2_499])
+def test_a_huge_aggregate_is_expanded_in_parts(first):
+    channel = Timed(width=9_999)
+    shard = ShardProgress(stream="s", shard_id="a", skip_through=(7, first - 1))
+    channel.offer(shard, [raw(7, "outer", packed([("k", b"x")] * 2_500)), raw(8)])
+    assert len(shard.backlog) < 1_000
+    started = channel.all_started()
+    assert [x.place for x in started] == [*(("7", n) for n in range(first, 2_500)), ("8", 0)]
+    channel.settle(*started)
+    assert not any(channel.usage().values())
 
 
 def test_a_plain_payload_that_starts_with_the_magic_is_one_record() -> None:

@@ -1,9 +1,8 @@
-"""Records that the Kinesis Producer Library packed into one, and how to unpack them.
+"""Decodes records in the aggregation format of the Kinesis Producer Library (KPL).
 
-The format is the KPL's published one (awslabs/amazon-kinesis-producer, "KPL Aggregated Record
-Format"): four magic bytes, a protobuf message, the MD5 of the message. Only when all three fit is
-a payload an aggregate: a plain payload may start with the magic by chance. What does not fit is
-handed over as it is, as the Kinesis Client Library does.
+An aggregate consists of four magic bytes, a protobuf message and the message's MD5 (see "KPL
+Aggregated Record Format" in awslabs/amazon-kinesis-producer). A plain payload may start with the
+magic by chance, so anything that fails a check is delivered unchanged, as the KCL does.
 """
 
 from __future__ import annotations
@@ -53,13 +52,12 @@ def _user_records(message: bytes) -> list[UserRecord]:
             found[number].append(_expect_bytes(value))
     keys, hash_keys, packed = found.values()
     names, places = [each.decode() for each in keys], [each.decode() for each in hash_keys]
-    return [_user_record(dict(_fields(each)), names, places) for each in packed]
+    return [_user_record(each, names, places) for each in packed]
 
 
-def _user_record(
-    fields: dict[int, int | bytes], keys: list[str], hash_keys: list[str]
-) -> UserRecord:
-    key, hash_key, data = (fields.get(each) for each in (_KEY_INDEX, _HASH_KEY_INDEX, _DATA))
+def _user_record(message: bytes, keys: list[str], hash_keys: list[str]) -> UserRecord:
+    fields = dict(_fields(message))
+    key, hash_key, data = fields.get(_KEY_INDEX), fields.get(_HASH_KEY_INDEX), fields.get(_DATA)
     if not isinstance(key, int) or not isinstance(data, bytes):
         raise _NotTheMessage("a record in it has no key or no data")
     return UserRecord(keys[key], data, hash_keys[hash_key] if isinstance(hash_key, int) else None)
@@ -67,24 +65,23 @@ def _user_record(
 
 def _fields(message: bytes) -> Iterator[tuple[int, int | bytes]]:
     """The top-level fields of a protobuf message: field number and varint or bytes."""
-    at = 0
-    while at < len(message):
-        tag, at = _varint(message, at)
+    at, end = 0, len(message)
+    while at < end:
+        tag, at = (message[at], at + 1) if message[at] < 0x80 else _varint(message, at)
         kind = tag & 7
-        if kind == _VARINT:
-            value, at = _varint(message, at)
-            yield tag >> 3, value
-            continue
-        if kind == _LENGTH:
-            length, at = _varint(message, at)
-        elif kind in (_FIXED64, _FIXED32):
-            length = 8 if kind == _FIXED64 else 4
+        if kind in (_VARINT, _LENGTH):
+            value, at = (message[at], at + 1) if message[at] < 0x80 else _varint(message, at)
+            if kind == _VARINT:
+                yield tag >> 3, value
+                continue
+            yield tag >> 3, message[at : at + value]
+            at += value
+        elif kind in (_FIXED64, _FIXED32) and tag >> 3 > _DATA:
+            at += 8 if kind == _FIXED64 else 4  # An unknown field: the format has no fixed ones.
         else:
-            raise _NotTheMessage(f"wire type {kind}")
-        if at + length > len(message):
-            raise _NotTheMessage("a field is longer than the message")
-        yield tag >> 3, message[at : at + length]
-        at += length
+            raise _NotTheMessage(f"field {tag >> 3} has wire type {kind}")
+    if at > end:
+        raise _NotTheMessage("a field is longer than the message")
 
 
 def _varint(message: bytes, at: int) -> tuple[int, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -46,4 +47,11 @@ def fail_until_fixed(record: Record) -> None:
     """Of alice's records, until a file is there."""
     if record.partition_key == "alice" and not _FIXED.exists():
         raise RuntimeError("boom")
+    _note(record)
+
+
+def kill_process(record: Record) -> None:
+    """Die as the kernel's out-of-memory killer would end the process."""
+    if record.text() == "fatal":
+        os.kill(os.getpid(), signal.SIGKILL)
     _note(record)

@@ -16,6 +16,9 @@ from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 AssignKeys = Callable[[Delivery], bool]
 """Sets the keys of a record. Returns False to pause its shard until ``Channel.unpause``."""
 
+_AFTER_MAGIC = MAGIC[:-1] + bytes([MAGIC[-1] + 1])
+"""Aggregates sort between ``MAGIC`` and this value. Comparing is faster than ``startswith``."""
+
 
 @dataclass(eq=False, slots=True)
 class Admission:
@@ -77,7 +80,7 @@ class Admission:
             first = backlog[0]
             if type(first) is Delivery:
                 delivery = first
-            elif shard.skip_through is not None or first["Data"][:4] == MAGIC:
+            elif shard.skip_through is not None or MAGIC <= first["Data"] < _AFTER_MAGIC:
                 self._expand(shard, first)
                 continue
             else:

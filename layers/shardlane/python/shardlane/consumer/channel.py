@@ -115,10 +115,8 @@ class Channel:
 
         If no record can start, return None and call ``wake`` when that may have changed.
         """
-        # A thread that blocks on a lock acquires it before it has the GIL again. Busy workers then
-        # form a convoy with a context switch for every record, so yield the GIL once instead.
         if self._lock.locked():
-            sleep(0)
+            _yield_to_holder(self._lock)
         with self._lock:
             lanes, admission = self._lanes, self._admission
             if done is not None:
@@ -324,3 +322,15 @@ class Channel:
         shard.forget_abandoned()
         shard.wake()
         self._wake_worker()
+
+
+def _yield_to_holder(lock: threading.Lock) -> None:
+    """Give a preempted holder of the lock a chance to release it before this thread blocks.
+
+    A thread that blocks acquires the lock before it has the GIL again. Busy workers then form a
+    convoy, with a context switch for every record.
+    """
+    for _ in range(20):
+        sleep(0)
+        if not lock.locked():
+            return

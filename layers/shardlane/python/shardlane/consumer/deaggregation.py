@@ -14,6 +14,9 @@ _log = logging.getLogger(__name__)
 
 _LOG_INTERVAL_S = 60.0
 _HASH_KEYS = 2**128
+_MAX_DELIVERIES = 1_000
+"""An aggregate can hold over a million user records, so it is expanded in parts of this size."""
+_REMAINDER = "shardlane:remainder"
 
 
 class Deaggregator:
@@ -26,22 +29,34 @@ class Deaggregator:
         self._filters = filter_by_hash_range
         self._next_log_s = -inf
 
-    def deliveries(self, shard: ShardProgress, raw: ServiceRecord) -> list[Delivery]:
-        """Return the user records in ``raw`` that come after the shard's starting checkpoint."""
-        users, first = aggregate.unpack(raw["Data"]), _first_new_sub(shard, raw)
+    def deliveries(
+        self, shard: ShardProgress, raw: ServiceRecord
+    ) -> list[Delivery | ServiceRecord]:
+        """Return the user records in ``raw`` that come after the shard's starting checkpoint.
+
+        For a large aggregate, the last element is a remainder to pass to this method later.
+        """
+        if _REMAINDER in raw:
+            raw, users, first = raw[_REMAINDER]
+        else:
+            users, first = aggregate.unpack(raw["Data"]), _first_new_sub(shard, raw)
         if first is None:
             return []
         if users is None:
             return [] if first else [Delivery(shard, raw)]
-        wanted = list(enumerate(users[first:], first))
+        end = first + _MAX_DELIVERIES
+        wanted = list(enumerate(users[first:end], first))
         if self._filters and shard.hash_range is not None:
             inside = [each for each in wanted if _is_inside(shard.hash_range, each[1])]
             self._count_discarded(shard, raw, len(wanted) - len(inside))
             wanted = inside
-        return [
+        found: list[Delivery | ServiceRecord] = [
             Delivery(shard, {**raw, "PartitionKey": user.partition_key, "Data": user.data}, sub)
             for sub, user in wanted
         ]
+        if end < len(users):
+            found.append({**raw, _REMAINDER: (raw, users, end)})
+        return found
 
     def _count_discarded(self, shard: ShardProgress, raw: ServiceRecord, count: int) -> None:
         self.outside_range += count

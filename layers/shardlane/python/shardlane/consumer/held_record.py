@@ -25,8 +25,8 @@ class HeldRecord(Record):
     """
 
     __slots__ = ("_delivery",)
-    __setattr__ = object.__setattr__  # type: ignore[assignment]
-    __delattr__ = object.__delattr__  # type: ignore[assignment]
+    __setattr__ = object.__setattr__
+    __delattr__ = object.__delattr__
     _event = value = None
     source_arn = ""
 

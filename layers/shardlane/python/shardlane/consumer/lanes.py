@@ -49,10 +49,12 @@ class Lanes:
             self._lanes[0].queue.extend(deliveries)
             self._list(self._lanes[0])
         else:
+            lanes, width = self._lanes, self._width
+            _assign_lanes(deliveries, len(lanes))
             for delivery in deliveries:
-                lane = self._assign(delivery)
+                lane = lanes[delivery.lane]
                 lane.queue.append(delivery)
-                if not lane.listed and lane.running < self._width:
+                if not lane.listed and lane.running < width:
                     self._list(lane)
         shard.waiting += len(deliveries)
         self.waiting += len(deliveries)
@@ -60,7 +62,8 @@ class Lanes:
 
     def prioritize(self, delivery: Delivery) -> None:
         """Let a record start as soon as its lane is free."""
-        lane = self._assign(delivery)
+        _assign_lanes([delivery], len(self._lanes))
+        lane = self._lanes[delivery.lane]
         delivery.state = "waiting"
         lane.priority.append(delivery)
         self._list(lane)
@@ -185,12 +188,6 @@ class Lanes:
             "running": sum(lane.running for lane in self._lanes),
         }
 
-    def _assign(self, delivery: Delivery) -> _Lane:
-        # A record without a key has no order, so any lane will do.
-        name = delivery.sequence_number if delivery.key is None else delivery.key
-        delivery.lane = index = crc32(name.encode("utf-8", "surrogatepass")) % len(self._lanes)
-        return self._lanes[index]
-
     def _list(self, lane: _Lane) -> None:
         if not lane.listed and lane.running < self._width and (lane.queue or lane.priority):
             lane.listed = True
@@ -211,6 +208,16 @@ class Lanes:
             self.prioritize(behind[0])
         else:
             del self.aside[key]
+
+
+def _assign_lanes(deliveries: Sequence[Delivery], count: int) -> None:
+    for delivery in deliveries:
+        # A record without a key has no order, so any lane will do.
+        name = delivery.sequence_number if delivery.key is None else delivery.key
+        try:
+            delivery.lane = crc32(name.encode()) % count
+        except UnicodeEncodeError:
+            delivery.lane = crc32(name.encode("utf-8", "surrogatepass")) % count
 
 
 def _key(delivery: Delivery) -> str | Delivery:

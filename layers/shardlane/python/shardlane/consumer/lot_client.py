@@ -64,6 +64,7 @@ class LotClient:
                     draw=self.draw,
                     owner_check=lambda shard_id: self.owner_check(shard_id),  # noqa: PLW0108
                 )
+        assert self._opened is not None
         return self._opened
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

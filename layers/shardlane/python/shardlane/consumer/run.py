@@ -32,6 +32,7 @@ from shardlane.consumer.shard_consumer import ShardConsumer
 from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
+from shardlane.consumer.threads import loop_clock
 from shardlane.consumer.worker_pools import worker_pool
 from shardlane.order_key import KeyFunction
 from shardlane.policy import Policies
@@ -71,7 +72,7 @@ class Run:
         self._timings = settings.tuning.timings
         self._environment = environment = settings.tuning.environment
         self._loop = asyncio.get_running_loop()
-        self._clock_s = self._loop.time
+        self._clock_s = loop_clock()
         self._began_s = self._clock_s()
         self._me = environment.owner()
         self.counters = Counters()

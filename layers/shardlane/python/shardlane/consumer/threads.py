@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import queue
 import threading
+import time
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
@@ -123,6 +124,13 @@ def _tell(future: asyncio.Future[Any], result: Any, error: BaseException | None)
         future.set_result(result)
     else:
         future.set_exception(error)
+
+
+def loop_clock() -> Callable[[], float]:
+    """Return the running loop's clock. The standard loop only wraps ``time.monotonic``."""
+    clock = asyncio.get_running_loop().time
+    is_standard = getattr(clock, "__func__", None) is asyncio.BaseEventLoop.time
+    return time.monotonic if is_standard else clock
 
 
 def contained(error: BaseException) -> Exception:

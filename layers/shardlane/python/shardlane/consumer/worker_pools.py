@@ -19,7 +19,7 @@ from shardlane.consumer.failures import Failures
 from shardlane.consumer.held_record import HeldRecord
 from shardlane.consumer.plan import ONE_LOOP, WorkerPlan, by_key, workers
 from shardlane.consumer.progress import Delivery, ShardProgress
-from shardlane.consumer.threads import DaemonPool, Signal, contained
+from shardlane.consumer.threads import DaemonPool, Signal, contained, loop_clock
 from shardlane.record import Record
 
 __all__ = ["ONE_LOOP", "WorkerPlan", "by_key", "workers"]  # Their released import path.
@@ -170,7 +170,7 @@ class TaskWorkers:
 
     async def _work(self) -> None:
         channel, call, failures = self._channel, self._call, self._failures
-        task, clock_s = asyncio.current_task(), asyncio.get_running_loop().time
+        task, clock_s = asyncio.current_task(), loop_clock()
         work_to_do, done = Signal(), None
         wake = work_to_do.set
         assert task is not None
