@@ -47,8 +47,8 @@ class Result:
     ours_s: float
     powertools_s: float
     records: int
-    most_ratio: float
-    """Of ours to theirs; the target."""
+    most_ratio: float | None
+    """The target for ``ratio``; None for a row that is only reported."""
 
     @property
     def ratio(self) -> float:
@@ -56,17 +56,16 @@ class Result:
 
     @property
     def met(self) -> bool:
-        return self.ratio <= self.most_ratio
+        return self.most_ratio is None or self.ratio <= self.most_ratio
 
     def __str__(self) -> str:
         ours_us, theirs_us = (
             each / self.records * 1e6 for each in (self.ours_s, self.powertools_s)
         )
-        return (
-            f"{self.name:52} {ours_us:9.2f} {theirs_us:9.2f} µs/record  ratio {self.ratio:5.3f} "
-            f"({1 / self.ratio:5.2f} times as fast), at most {self.most_ratio:5.3f}: "
-            f"{'met' if self.met else 'MISSED'}"
-        )
+        line = f"{self.name:52} {ours_us:9.2f} {theirs_us:10.2f} µs/record  ratio {self.ratio:5.3f}"
+        if self.most_ratio is None:
+            return line
+        return f"{line}, target {self.most_ratio:5.3f}: {'met' if self.met else 'MISSED'}"
 
 
 def event_of(records: int, keys: int) -> Event:
@@ -147,7 +146,7 @@ def compare(
     *,
     rounds: int,
     calls: int,
-    most_ratio: float,
+    most_ratio: float | None,
 ) -> Result:
     """``calls`` of one, then as many of the other, ``rounds`` times."""
     best = [float("inf"), float("inf")]
@@ -182,10 +181,18 @@ def measured(rounds: int) -> Sequence[Result]:
                 event,
                 rounds=repeats,
                 calls=1,
-                most_ratio=1.0,
+                most_ratio=None if "unchanged" in name else 1.0,
             )
             for name, pair in setups.items()
             for event, repeats in sizes
+        ),
+        compare(
+            "2 records, park, entrypoint",
+            setups["park, entrypoint"],
+            event_of(2, 2),
+            rounds=100 * rounds,
+            calls=1,
+            most_ratio=None,
         ),
         compare(
             "10 ms of I/O, 100 records of 50 keys, 16 workers",

@@ -310,3 +310,13 @@ def test_a_decorated_async_handler_runs_on_the_functions_event_loop(kind, monkey
         loop = runner.get_loop()
         async_process_partial_response(event_of("a"), decorated, kind(EventType.KinesisDataStreams))
     assert loops == [loop]
+
+
+@pytest.mark.parametrize("data", [b"[1]", b" [1]\n", b"1 2", b"", b"\xff", b"\xef\xbb\xbf1"])
+def test_data_as_json_has_the_results_and_errors_of_powertools(data):
+    def result(kind):
+        processor = kind(EventType.KinesisDataStreams)
+        entries = event_from([("a", data)])["Records"]
+        return processor(entries, lambda record: record.kinesis.data_as_json()).process()[0][:2]
+
+    assert result(KeyedBatchProcessor) == result(BatchProcessor)

@@ -12,6 +12,7 @@ from aws_lambda_powertools.utilities.data_classes import KinesisStreamEvent
 from shardlane import Drop, FailurePolicy, SettingsError, is_redrive
 from shardlane.parking.operations import replace_first
 from shardlane.parking.redrive import redrive_event
+from tests.shardlane.parking.lots import dynamodb_store
 from tests.support.entries import Context, event_of, reported
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
@@ -174,8 +175,14 @@ PREPARATIONS = {
 }
 
 
+@pytest.fixture
+def table():
+    with dynamodb_store() as store:
+        yield store
+
+
 @pytest.mark.parametrize("name", PREPARATIONS)
-def test_a_function_that_transforms_its_event_gets_each_parked_record_once(name):
+def test_a_function_that_transforms_its_event_gets_each_parked_record_once(name, table):
     steps, pairs = PREPARATIONS[name]
 
     def prepare(event):
@@ -183,7 +190,7 @@ def test_a_function_that_transforms_its_event_gets_each_parked_record_once(name)
             event = step(event)
         return event
 
-    billing = Billing(prepare).park(pairs)
+    billing = Billing(prepare, store=table).park(pairs)
     assert (billing.written, billing.app.parked()) == ([0, 2], {"a": 3})
     billing.redrive()
     assert (billing.written, billing.app.parked()) == ([0, 2, 1, 1, 3], {})

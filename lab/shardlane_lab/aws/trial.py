@@ -167,7 +167,7 @@ class MappingTrial:
         self._runner = asyncio.Runner(loop_factory=VirtualTimeLoop)
         self._function = InProcessFunction(
             handler=handler,
-            wall_ms=wall_ms,
+            wall_ms=lambda: EPOCH_MS + self.now_s * 1000,  # handler threads have no running loop
             name=FUNCTION,
             timeout_s=self.settings.timeout_s,
             duration_s=self.settings.duration_s,

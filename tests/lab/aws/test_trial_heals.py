@@ -27,7 +27,7 @@ def parked_for_a_while(kinesis_mapping: MappingTrials, heals_s: float) -> Parkin
             raise ValueError("no address")
 
     lot = ParkingLot(consumer="orders", store=MemoryParkingStore())
-    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot, attempts=1))
+    processor = KeyedBatchProcessor(workers=4, on_failure=FailurePolicy.park(lot, attempts=1))
 
     def handler(event: dict[str, Any], context: Any) -> Any:
         return process_partial_response(

@@ -379,7 +379,7 @@ class Record(Mapping[str, Any]):
     @property
     def kinesis(self) -> KinesisStreamRecordPayload:
         """Powertools' view of the payload, with ``data_as_json()`` and its other methods."""
-        return powertools_classes()[1](self.raw_event["kinesis"])
+        return powertools_classes()[1]((self._event or self.raw_event)["kinesis"])
 
     @property
     def aws_region(self) -> str:
@@ -512,11 +512,12 @@ def powertools_classes() -> tuple[type[KinesisStreamRecord], type[KinesisStreamR
     # Imported here because the worker does not need them unless a handler does.
     from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import (
         KinesisStreamRecord,
-        KinesisStreamRecordPayload,
     )
 
+    from shardlane.record_payload import RecordPayload
+
     KinesisStreamRecord.register(Record)
-    return KinesisStreamRecord, KinesisStreamRecordPayload
+    return KinesisStreamRecord, RecordPayload
 
 
 def _restored(*values: Any) -> Record:

@@ -140,6 +140,8 @@ class Schedule:
 
     def next_due_s(self) -> float | None:
         """When the next waiting record may start, or None if none that may start waits."""
+        if self._due and self._due[0][1] < self._limit:
+            return self._due[0][0]
         return min((due for due, position in self._due if position < self._limit), default=None)
 
     @property

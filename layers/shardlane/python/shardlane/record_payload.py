@@ -1,0 +1,27 @@
+"""The class behind ``Record.kinesis``. It is separate because importing it loads Powertools."""
+
+from __future__ import annotations
+
+import json
+from binascii import a2b_base64
+from typing import Any
+
+from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import (
+    KinesisStreamRecordPayload,
+)
+
+_decode_document = json.JSONDecoder().raw_decode
+
+
+class RecordPayload(KinesisStreamRecordPayload):
+    """Powertools' payload class, with a fast path for the method that most handlers call."""
+
+    def data_as_json(self) -> Any:
+        try:
+            text = a2b_base64(self._data["data"]).decode()
+            value, end = _decode_document(text)
+            if end == len(text):
+                return value
+        except (ValueError, TypeError):
+            pass
+        return super().data_as_json()  # accepts whitespace, and raises Powertools' own errors
