@@ -8,6 +8,7 @@ from functools import wraps
 
 import pytest
 from aws_lambda_powertools import Logger
+from aws_xray_sdk import core as xray
 
 from shardlane import Backoff, FailurePolicy, ParkingLot
 from shardlane.consumer import LeaseTimings, Tuning, by_key, workers
@@ -113,6 +114,15 @@ def test_the_callers_logging_context_reaches_the_handler(kind):
 
     contextvars.copy_context().run(main)
     assert seen == [("r-1", "v7")] * 3
+
+
+@pytest.mark.parametrize("kind", ["thread", "batch in thread"])
+def test_the_callers_trace_reaches_the_handler(kind, monkeypatch):
+    recorder, segment, seen = xray.xray_recorder, xray.models.segment.Segment("worker"), []
+    monkeypatch.setattr(recorder, "context", xray.context.Context())
+    recorder.context.put_segment(segment)  # It is never closed, so nothing is sent.
+    consume(kind, lambda record: seen.append(recorder.get_trace_entity()))
+    assert seen == [segment] * 3
 
 
 def test_a_decorator_receives_the_record_by_keyword():

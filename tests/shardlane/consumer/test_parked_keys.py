@@ -21,6 +21,13 @@ def test_a_key_that_is_parked_during_a_read_stays_parked():
     assert [cache.status(x) for x in ("alice", "bob", "carol", "dan")] == [True, True, False, None]
 
 
+def test_a_late_report_of_a_lift_does_not_hide_that_the_key_was_parked_again():
+    cache = ParkedKeyCache()
+    cache.add("alice")
+    cache.discard("alice")
+    assert cache.status("alice") is None
+
+
 def test_an_evicted_key_must_be_looked_up():
     cache = ParkedKeyCache()
     for number in range(MAX_CACHED_KEYS + 1):

@@ -11,7 +11,7 @@ from pathlib import Path
 from shardlane import Record
 from shardlane.consumer import redrive
 
-redrive.INTERVAL_S = 1.0  # tests/shardlane/consumer/sim has the minute, in virtual time
+redrive.INTERVAL_S = float(os.environ.get("REDRIVE_INTERVAL_S", "1"))
 
 _FILE = os.environ.get("HANDLED_FILE", os.devnull)
 _FIXED = Path(os.environ.get("FIXED_FILE", os.devnull))

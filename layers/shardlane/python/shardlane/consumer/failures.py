@@ -33,6 +33,7 @@ _log = logging.getLogger(__name__)
 
 _WINDOW_S = 30.0
 """The period to which an explicit ``max_new_keys`` applies."""
+_WARNING_INTERVAL_S = 10.0
 _RETRY_MS = 1000.0
 """The average wait after an error of the parking table."""
 _LIFT_WAIT_MS = 50.0
@@ -76,6 +77,7 @@ class Failures:
         self._tracebacks = TracebackLimiter()
         self._credit = Credit(self._loop.time)
         self._credited = 0
+        self._next_warning_s = self._loop.time()
         self._settlement = Settlement(
             policies,
             None,
@@ -313,9 +315,11 @@ class Failures:
     def _on_table_error(self, delivery: Delivery, error: ParkingError) -> None:
         if isinstance(error, LostOwnership):
             self._channel.release(delivery)
-        else:
+            return
+        if self._loop.time() >= self._next_warning_s:
+            self._next_warning_s = self._loop.time() + _WARNING_INTERVAL_S
             _log.warning("%s is waiting for the parking table: %s", str(delivery), error)
-            self._retry(delivery, _RETRY_MS * 2 * self._draw())
+        self._retry(delivery, _RETRY_MS * 2 * self._draw())
 
     def _retry(self, delivery: Delivery, wait_ms: float) -> None:
         self._channel.set_aside(delivery)

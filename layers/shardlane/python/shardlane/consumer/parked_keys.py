@@ -21,7 +21,7 @@ class ParkedKeyCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._known: dict[str, bool] = {}
+        self._known: dict[str, bool | None] = {}
         self._default: bool | None = False
         """The status of other keys: False while all parked keys are cached, otherwise unknown."""
         self._added_during_read: set[str] | None = None
@@ -42,7 +42,7 @@ class ParkedKeyCache:
 
     def __len__(self) -> int:
         with self._lock:
-            return sum(self._known.values())
+            return sum(map(bool, self._known.values()))
 
     def add(self, key: str) -> None:
         with self._lock:
@@ -52,8 +52,10 @@ class ParkedKeyCache:
                 self._added_during_read.add(key)
 
     def discard(self, key: str) -> None:
+        """Make a lifted key unknown, because another lane may already have parked it again."""
         with self._lock:
-            self._known.pop(key, None)
+            if key in self._known:
+                self._known[key] = None
 
     @contextmanager
     def reading(self) -> Iterator[None]:

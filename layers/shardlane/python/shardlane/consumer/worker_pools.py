@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
-from shardlane.calls import Call, attempt, attempt_async, bound_to, is_async
+from shardlane.calls import Call, attempt, attempt_async, bound_to, current_trace, is_async
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.failures import Failures
 from shardlane.consumer.held_record import HeldRecord
@@ -75,6 +75,7 @@ class ThreadWorkers:
         self._call = call
         self._loop = asyncio.get_running_loop()
         self._failure: asyncio.Future[None] = self._loop.create_future()
+        self._continue_trace = current_trace()
         self._threads = [
             threading.Thread(
                 target=contextvars.copy_context().run,
@@ -100,6 +101,7 @@ class ThreadWorkers:
 
     def _run(self) -> None:
         try:
+            self._continue_trace()
             self._work()
         except BaseException as error:
             with contextlib.suppress(RuntimeError):  # The event loop may have closed.
@@ -236,6 +238,7 @@ class BatchWorker(TaskWorkers):
         self._plan = plan
         self._thread = DaemonPool("shardlane-batch", most=1) if in_thread else None
         self._context = contextvars.copy_context()
+        self._continue_trace = current_trace()
         self._signal = Signal()
         self._awaited: Sequence[Delivery] = ()
         """The batch of the running async handler."""
@@ -295,6 +298,7 @@ class BatchWorker(TaskWorkers):
             return self._call(records)
 
         def attempt_in_thread() -> Exception | None:
+            self._continue_trace()
             try:
                 return self._context.run(attempt, call, records[0])
             except BaseException as raised:
