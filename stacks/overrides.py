@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from typing import Any, get_args
 
 from stacks.errors import SettingsError
-from stacks.settings import FIELDS, merged
+from stacks.settings import FIELDS
 
 SELECTORS = ("stage", "stages")
 CDK_CLI_KEYS = ("acknowledged-issue-numbers", "cli-telemetry")
@@ -25,12 +25,12 @@ def split_context(context: Mapping[str, Any], stage: str) -> tuple[dict[str, Any
         path = key.removeprefix(f"stages.{stage}.")
         if path.startswith("tags."):
             tag = None if context[key] == "null" else context[key]
-            overrides = merged(overrides, {"tags": {path.removeprefix("tags."): tag}})
+            overrides = _merged(overrides, {"tags": {path.removeprefix("tags."): tag}})
         elif path.partition(".")[0] in FIELDS or path != key:
             value = _typed(path, context[key])
             for name in reversed(path.split(".")):
                 value = {name: value}
-            overrides = merged(overrides, value)
+            overrides = _merged(overrides, value)
         # The keys of the CDK's feature flags and lookups contain a colon or start with @.
         elif key not in (*SELECTORS, *CDK_CLI_KEYS) and ":" not in key and not key.startswith("@"):
             _reject_misspelling(key)
@@ -44,6 +44,15 @@ def from_json(value: Any) -> Any:
         return json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):
         return value
+
+
+def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Applies ``changes`` to ``base`` at every level of nesting."""
+    result = dict(base)
+    for name, value in changes.items():
+        nested = isinstance(value, Mapping) and isinstance(base.get(name), Mapping)
+        result[name] = _merged(base[name], value) if nested else value
+    return result
 
 
 def _typed(path: str, value: Any) -> Any:

@@ -229,28 +229,21 @@ def stage_settings(
     if not isinstance(stages[stage], Mapping):
         raise SettingsError(f"stages.{stage} must be an object, got {stages[stage]!r}")
     try:
-        return StageSettings.model_validate(_without_nulls(merged(stages[stage], overrides or {})))
+        return StageSettings.model_validate(_overridden(stages[stage], overrides or {}))
     except ValidationError as error:
         raise settings_error(error, f"stages.{stage}") from error
 
 
-def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Applies ``changes`` to ``base`` at every level of nesting."""
-    result = dict(base)
-    for name, value in changes.items():
-        nested = isinstance(value, Mapping) and isinstance(base.get(name), Mapping)
-        result[name] = merged(base[name], value) if nested else value
-    return result
-
-
-def _without_nulls(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def _overridden(base: object, overrides: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Keeps unknown keys, so that validation reports them."""
-    result = {}
-    for name, value in values.items():
+    result = dict(base) if isinstance(base, Mapping) else {}
+    for name, value in overrides.items():
         is_known = prefix + name in FIELDS or prefix == "tags."
         if is_known and isinstance(value, Mapping):
-            result[name] = _without_nulls(value, f"{prefix}{name}.")
-        elif value is not None or not is_known:
+            result[name] = _overridden(result.get(name), value, f"{prefix}{name}.")
+        elif is_known and value is None:
+            result.pop(name, None)
+        else:
             result[name] = value
     return result
 

@@ -99,6 +99,7 @@ def test_lambdas_newest_limits_are_allowed() -> None:
         ("shard_count", True, "an integer"),
         ("shard_count", 1.0, "an integer"),
         ("shard_count", "2", "an integer"),
+        ("stream_retention_hours", None, "an integer"),
         ("removal", "keep", "destroy, retain"),
         ("policy", "retry", "park, stop, drop"),
         ("stream_name", "order events", "1 to 128 letters"),
