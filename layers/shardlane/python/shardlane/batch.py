@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
 from math import isinf
 from typing import TYPE_CHECKING, Any
@@ -46,13 +45,13 @@ DEFAULT_HOLD_MS = 60_000.0
 RELEASE_TIMEOUT_S = 10.0
 
 
-@dataclass(slots=True)
 class _Attempts:
-    """The failed attempts of one record."""
+    """The failed attempts of one record. Defining a dataclass would slow down the cold start."""
 
-    first_error: Exception
-    count: int = 0
-    spent_s: float = 0.0
+    def __init__(self, first_error: Exception) -> None:
+        self.first_error = first_error
+        self.count = 0
+        self.spent_s = 0.0
 
 
 class Batch:
