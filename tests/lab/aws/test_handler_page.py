@@ -22,11 +22,12 @@ def test_every_undocumented_switch_is_there_with_its_default() -> None:
 
 
 def test_options_and_methods_exist() -> None:
-    section = PAGE.split("\n## What a trial offers\n")[1].split("\n## ")[0]
-    table, options = section.split("\nOptions are ")
+    table, options = (
+        PAGE.split(f"\n## {name}\n")[1].split("\n## ")[0] for name in ("Methods", "Options")
+    )
     for first_cell in re.findall(r"^\| (`.+?) \|", table, re.M):
         for name in re.findall(r"`(\w+)", first_cell):
             assert hasattr(MappingTrial, name) or name in ("invocations", "on_failure"), name
     known = {each.name for kind in (MappingConfig, TrialSettings) for each in fields(kind)}
-    named = set(re.findall(r"`(\w+)[`=]", options.split("Your template")[0]))
+    named = set(re.findall(r"`(\w+)[`=]", options))
     assert named <= known, named - known
