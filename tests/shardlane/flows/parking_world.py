@@ -55,6 +55,8 @@ class Weather:
     """A failing record kills its process instead of raising."""
     replacement: float = 0.0
     """An operator replaces a key's first record instead of redriving it."""
+    idle_turns: int = 1
+    """How long a redriver waits between runs."""
     redrives: int = 2
     """How many redrivers there are; a number, not a chance."""
 
@@ -72,6 +74,10 @@ STORM = Weather(
 )
 CROWD = Weather(throttle=0.01, torn_page=0.5, failed_write=0.1, redrives=5)
 """Many redrivers, but no hold that runs out and no zombie: no two handlers of a key overlap."""
+SPARSE = Weather(
+    death=0.002, throttle=0.01, torn_page=0.5, failed_write=0.1, idle_turns=80, redrives=1
+)
+"""Redrives are rare, so that batches drain their own keys."""
 FIRE = Weather(throttle=0.01, redriver_death=0.02, rest=0.02, redrives=10)
 """Redrives die one after the other, while records of their key keep arriving; nothing else is
 wrong, so that what is handled twice is their doing."""
@@ -298,7 +304,8 @@ class World:
 
     def _redrive_in_a_storm(self) -> None:
         while self._weather is not CALM or self.checkpoint < self.records:
-            self.turns.pause()
+            for _ in range(self.weather.idle_turns):
+                self.turns.pause()
             keys = self._parked_keys()
             if keys and self._happens("replacement"):
                 self._replace(self.random.choice(keys).key_hash)

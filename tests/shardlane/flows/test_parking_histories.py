@@ -18,6 +18,7 @@ from tests.shardlane.flows.parking_world import (
     CALM,
     CROWD,
     FIRE,
+    SPARSE,
     STORM,
     Weather,
     World,
@@ -40,17 +41,17 @@ def quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.parametrize(
     ("weather", "expected"),
-    [(STORM, "killer replaced count_attempt"), (CROWD, "torn_page")],
-    ids=["storm", "crowd"],
+    [(STORM, "killer replaced count_attempt"), (CROWD, "torn_page"), (SPARSE, "drained")],
+    ids=["storm", "crowd", "sparse"],
 )
 def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
     steps = Counter()
-    for seed in range(24):
+    for seed in range(20):
         world = varied(seed, MemoryParkingStore(), weather)
         with played(world) as broken:
             assert broken == [], f"seed {seed}"
         steps += world.steps
-    for step in (*expected.split(), "failed_write", "drained", "hints", "find_keys", "lift"):
+    for step in (*expected.split(), "failed_write", "hints", "find_keys", "lift"):
         assert steps[step], f"no history includes {step}"
 
 
@@ -119,7 +120,7 @@ class ParksBehindNoGate(MemoryParkingStore):
         (AnyVersionLifts, CROWD),
         (NoVersionMoves, CROWD),
         (ParksBehindNoGate, CROWD),
-        (GateIsReplaced, STORM),
+        (GateIsReplaced, Weather(abandonment=0.1)),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from shardlane.parking.stores import MemoryParkingStore
-from tests.shardlane.flows.parking_world import CROWD, FIRE, STORM, played, varied
+from tests.shardlane.flows.parking_world import CROWD, FIRE, SPARSE, STORM, played, varied
 from tests.shardlane.histories.history import drawn
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import play
@@ -31,8 +31,8 @@ def redrives_break(seed: int) -> bool:
 
 
 def broken_redrives(seed: int) -> list[str]:
-    """By turns in a storm, under fire and in a crowd."""
-    weather = (STORM, FIRE, CROWD)[seed % 3]
+    """Play one history. Consecutive seeds cover every variant in every weather."""
+    weather = (STORM, FIRE, CROWD, SPARSE)[seed // 8 % 4]
     with played(varied(seed, MemoryParkingStore(), weather)) as broken:
         return broken
 
