@@ -2,7 +2,7 @@
 
 The real processor runs against an in-memory store. Read units are calculated from the sizes of
 the corresponding DynamoDB items. Time is CPU time, relative to Powertools' BatchProcessor on the
-same batch in the same run. A million keys need about 1.5 GB for the store.
+same batch in the same run. A million keys take a few minutes and gigabytes to set up.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ def measure(count: int) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.parked_keys", description=__doc__)
-    sizes = [0, 100, 10_000, 1_000_000]
+    sizes = [0, 50, 100, 10_000, 1_000_000]
     parser.add_argument("--keys", type=int, nargs="+", default=sizes, help="Numbers of parked keys")
     counts = parser.parse_args().keys
     logging.getLogger("shardlane").setLevel(logging.ERROR)
