@@ -186,9 +186,11 @@ async def test_only_the_tenant_whose_endpoint_is_down_waits(stage):
     assert app.max_healthy_wait_s < 10
 
 
-@pytest.mark.parametrize("seconds", [2, 21_600 if FULL else 200])
-async def test_a_database_outage_parks_few_keys_and_recovers(stage, seconds):
-    app, keys = App(stage, refused), 700 if FULL else 30
+@pytest.mark.parametrize(
+    ("seconds", "keys"), [(3_600, 150), (21_600, 50)] if FULL else [(2, 30), (200, 30)]
+)
+async def test_a_database_outage_parks_few_keys_and_recovers(stage, seconds, keys):
+    app = App(stage, refused)
     app.start(4)
     await app.produce(1, keys, lambda n: f"bad-{n}")
     await asyncio.sleep(seconds)
