@@ -202,7 +202,7 @@ def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:
     real, reads = MemoryParkingStore.parked, iter(range(10**6))
 
     def parked(self: MemoryParkingStore, *which: Any) -> Any:
-        return [] if next(reads) % 3 == 2 else real(self, *which)
+        return [] if next(reads) % 7 >= 3 else real(self, *which)
 
     patch.setattr(MemoryParkingStore, "lift", lift)
     patch.setattr(MemoryParkingStore, "parked", parked)
