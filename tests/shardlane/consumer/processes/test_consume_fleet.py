@@ -78,7 +78,7 @@ def test_a_kill_a_split_and_a_merge_lose_nothing_and_keep_every_order(
     for each in others:
         ended = each.stop()
         assert ended.status == 0, ended.said
-        assert leases(each, "taken") == leases(each, "released|ended"), ended.said
+        assert leases(each, "lease taken") == leases(each, "released|ended"), ended.said
     # A lease that was asked for a moment before the end stays with who asked, and runs out.
     left = [owner for owner in services.owners(table).values() if owner is not None]
     assert not [owner for owner in left if victim.is_worker(owner)]

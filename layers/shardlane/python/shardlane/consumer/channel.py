@@ -17,6 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from itertools import islice
+from math import inf
 from time import sleep
 
 from shardlane.consumer.admission import Admission, AssignKeys
@@ -28,6 +29,9 @@ from shardlane.consumer.prefetch import PrefetchBudget
 from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 
 __all__ = ["Channel", "HeldRecord"]  # Handlers import HeldRecord from here for annotations.
+
+_REFILL_INTERVAL_S = 0.001
+"""Admitting many records at once is cheaper, so very fast handlers empty the lanes first."""
 
 
 class Channel:
@@ -55,6 +59,7 @@ class Channel:
             bounds, self._lanes, self._budget, self._deaggregator, assign_keys
         )
         self._refill_at = bounds.channel_records // 2
+        self._next_refill_s = -inf
         self._idle: deque[Callable[[], None]] = deque()
         """For each idle worker, the function that wakes it."""
 
@@ -123,14 +128,15 @@ class Channel:
                 self.handled += 1
                 done.shard.settle(done)
             while not self.stopped:
-                # Admitting many records at once is cheaper, so refill early only if that helps.
+                now_s = self._clock_s()
                 if (
                     lanes.waiting <= self._refill_at
                     and admission.turns
-                    and (not lanes.waiting or lanes.aside or (self._idle and not lanes.ready))
+                    and (now_s >= self._next_refill_s or done is None or not lanes.waiting)
                 ):
                     admission.fill()
-                now_s = self._clock_s()
+                    now_s = self._clock_s()
+                    self._next_refill_s = now_s + _REFILL_INTERVAL_S
                 delivery, done = lanes.start_next(done, now_s), None
                 if delivery is None:
                     admission.fill()
