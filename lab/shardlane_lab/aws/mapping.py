@@ -551,6 +551,7 @@ class Slice:
             wait_s = min(self.gathering.due_s() - _now_s(), self._window_due_s())
             if wait_s <= 0:
                 return
+            wait_s = max(wait_s, 1e-6)  # A shorter timeout may not advance a virtual clock.
             self.changed.clear()
             try:
                 async with asyncio.timeout(None if wait_s == float("inf") else wait_s):
