@@ -5,8 +5,7 @@ site_dir: out/site
 strict: true
 use_directory_urls: false
 hooks: [tools/docs_pages.py]
-exclude_docs: |
-  snippet/
+validation: {omitted_files: warn, anchors: warn, unrecognized_links: warn}
 theme:
   name: material
   font: false
@@ -20,7 +19,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [layers/shardlane/python]
+          paths: [layers/shardlane/python, .]
           options:
             show_source: false
             show_root_heading: true
@@ -37,30 +36,59 @@ markdown_extensions:
   - pymdownx.superfences
   - pymdownx.highlight
 nav:
-  - Start: index.md
-  - Learn:
-      - Ten minutes with one bad record: getting-started/tutorial.md
-      - My shard is stuck: operations/stuck-shards.md
-      - Test your handler: guides/testing.md
-      - Shared throughput or enhanced fan-out: concepts/choosing-a-consumer.md
-  - In your function:
-      - Moving from Powertools: migration/powertools.md
-      - The CDK construct: guides/cdk.md
-      - Deploying this app: lab/deploying.md
+  - Overview: index.md
+  - Getting started:
+      - Installation: getting-started/installation.md
+      - Lambda quick start: getting-started/lambda.md
+      - Worker quick start: getting-started/worker.md
+      - Tutorial: getting-started/tutorial.md
+  - Concepts:
+      - Delivery guarantees: concepts/delivery-guarantees.md
+      - Failure policies: concepts/failure-policies.md
       - Parking and redrive: concepts/parking.md
-      - Runbooks: operations/runbooks.md
-      - Compared with Powertools: benchmarks/failure-handling.md
-  - In your worker:
-      - The consumer: guides/worker.md
-      - Moving from the KCL: migration/kcl.md
-      - Compared with others: benchmarks/peers.md
-  - Tools:
-      - A local Kinesis: lab/local-kinesis.md
-      - Experiments: lab/experiments.md
-      - Measurements: benchmarks/latency.md
+      - Choosing a consumer: concepts/choosing-a-consumer.md
+      - Glossary: concepts/glossary.md
+  - Guides:
+      - Lambda processor: guides/lambda.md
+      - CDK and CloudFormation: guides/cdk.md
+      - Long-running worker: guides/worker.md
+      - Writing records: guides/producer.md
+      - Testing handlers: guides/testing.md
+      - Linting mappings: guides/lint.md
+  - Migration:
+      - From Powertools: migration/powertools.md
+      - From the KCL: migration/kcl.md
+      - From the four-stack app: migration/four-stack-app.md
+  - Operations:
+      - Stuck shards: operations/stuck-shards.md
+      - Redriving records: operations/redriving.md
+      - Alarm runbooks: operations/runbooks.md
+      - Costs: operations/costs.md
   - Reference:
-      - Python names: reference/python-api.md
-      - What is promised: concepts/delivery-guarantees.md
+      - Python API: reference/python-api.md
+      - CDK API: reference/cdk-api.md
+      - Command line: reference/cli.md
+      - Settings: reference/settings.md
+      - Metrics: reference/metrics.md
+      - IAM permissions: reference/iam.md
+      - Input files: reference/input-files.md
+      - Limitations: reference/limitations.md
+  - Lab:
+      - Local Kinesis: lab/local-kinesis.md
+      - Running an app locally: lab/local-stack.md
+      - Experiments: lab/experiments.md
+      - Deploying the measurement app: lab/deploying.md
+  - Benchmarks:
+      - Latency: benchmarks/latency.md
+      - Failure handling: benchmarks/failure-handling.md
+      - Lambda processor: benchmarks/processor.md
+      - Worker: benchmarks/peers.md
+      - Local Kinesis: benchmarks/local-kinesis.md
+  - Development:
       - Architecture: development/architecture.md
-      - Decisions: development/decisions.md
+      - Parking protocol: development/parking-protocol.md
+      - Design decisions: development/decisions.md
+  - Project:
+      - Upgrading: upgrading.md
+      - Changelog: changelog.md
       - Contributing: contributing.md

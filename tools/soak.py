@@ -73,11 +73,64 @@ def batches(seeds: int, first: int) -> Run:
     return Run(["-m", "tests.shardlane.histories.soak", *counts], {})
 
 
+def processor(seeds: int, _: int) -> Run:
+    return Run(["-m", "tests.shardlane.test_processor_histories", str(seeds)], {})
+
+
+def tests(*paths: str, **environment: str) -> Callable[[int, int], Run]:
+    """Runs test files. ``{amount}`` and ``{seed}`` are filled in in the ``environment``."""
+    return lambda amount, seed: Run(
+        [*PYTEST, *paths],
+        {name: value.format(amount=amount, seed=seed) for name, value in environment.items()},
+    )
+
+
+WORKER = "tests/shardlane/consumer"
 SOAKS = [
     Soak("garbage", 600, "seconds", garbage),
     Soak("properties", 2_000, "examples each", properties),
     Soak("histories", 20_000, "seeds", histories),
     Soak("batches", 2_000, "seeds", batches),
+    Soak("processor", 3_000, "seeds", processor),
+    Soak(
+        "threads",
+        600,
+        "seeds",
+        tests(f"{WORKER}/test_thread_stress.py", STRESS_SEEDS="{amount}", STRESS_SEED="{seed}"),
+    ),
+    Soak(
+        "aggregates",
+        5_000_000,
+        "records",
+        tests(f"{WORKER}/processes/test_aggregating_producer.py", AGGREGATED_RECORDS="{amount}"),
+    ),
+    Soak(
+        "decoder",
+        2_000_000,
+        "cases",
+        tests(f"{WORKER}/test_aggregate_properties.py", FUZZ_CASES="{amount}", FUZZ_SEED="{seed}"),
+    ),
+    Soak(
+        "incidents",
+        1,
+        "run",
+        tests(
+            "tests/shardlane/flows/test_incidents.py",
+            f"{WORKER}/sim/test_incidents.py",
+            FULL_INCIDENTS="1",
+        ),
+    ),
+    Soak(
+        "crashes",
+        1,
+        "run",
+        tests(
+            "tests/e2e/operations/soak_process_killer.py",
+            f"{WORKER}/processes/soak_process_killer.py",
+        ),
+    ),
+    Soak("releases", 1, "run", tests("tests/e2e/docs/soak_released_docs.py")),
+    Soak("installation", 1, "run", tests("tests/e2e/packaging/soak_installation.py")),
 ]
 
 

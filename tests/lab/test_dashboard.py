@@ -323,7 +323,7 @@ def test_a_dashboard_is_previewed_without_metrics(preview):
     code, page = preview()
     assert code == 0
     assert "Preview without metrics" in page
-    assert "&lt;silent&gt; <b>In alarm</b>" in page
+    assert "&lt;silent&gt; <b>Not evaluated locally</b>" in page
 
 
 def test_every_refreshes_the_page_until_it_is_interrupted(preview, monkeypatch):
@@ -333,9 +333,14 @@ def test_every_refreshes_the_page_until_it_is_interrupted(preview, monkeypatch):
         ranges.append(minutes)
         if len(ranges) == 2:
             raise KeyboardInterrupt
-        return Recorded(rows=(), start_ms=now_ms, minutes=minutes)
+        return Recorded(
+            rows=per_minute([Datum("Own", "Count", (), 0, now_ms)], now_ms),
+            start_ms=now_ms,
+            minutes=minutes,
+        )
 
     monkeypatch.setattr("shardlane_lab.dashboard.local_metrics", read)
     code, page = preview("--up", "http://127.0.0.1:9", "--every", "1", "--minutes", "5")
     assert (code, ranges) == (130, [5, 5])
+    assert "&lt;silent&gt; <b>In alarm</b>" in page
     assert '<meta http-equiv="refresh" content="1">' in page

@@ -101,6 +101,8 @@ def _drawn(
     shown = {"widget": widget, "html": html, "problem": ""}
     if widget.kind == "alarm":
         states = {each.name: each.history(metrics)[-1] for each in dashboard.alarms}
+        if not metrics.rows:  # an alarm on missing data would always fire
+            states = {}
         return shown | {"states": [(name, states.get(name)) for name in widget.alarm_names]}
     try:
         lines = drawn_lines(widget, metrics)
