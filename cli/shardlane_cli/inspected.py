@@ -12,15 +12,21 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from shardlane_cli.aws import Clients, read_optional
+from shardlane_cli.event_sources import Services, services_of
 from shardlane_cli.mappings import UNKNOWN, Mapping, mapping_from, mappings_of
 from shardlane_cli.template import Template, section
 
 _STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
 _SAM_FUNCTION = "AWS::Serverless::Function"
 _NESTED_STACKS = ("AWS::CloudFormation::Stack", "AWS::Serverless::Application")
-_OTHER_TYPES = re.compile(r"AWS::(DynamoDB|SQS|MSK|AmazonMQ|DocDB)::")
-_OTHER_ARNS = re.compile(r"arn:.{0,80}?:(dynamodb|sqs|kafka|mq|rds):")
-_OTHER_SETTINGS = ("Topics", "Queues", "SelfManagedEventSource", "DocumentDBEventSourceConfig")
+_OTHER_SETTINGS = (
+    "Topics",
+    "Queues",
+    "SelfManagedEventSource",
+    "AmazonManagedKafkaEventSourceConfig",
+    "DocumentDBEventSourceConfig",
+)
+_IGNORED_SETTINGS = ("ProvisionedPollerConfig", "ScalingConfig", "LoggingConfig")
 _POSITIONS = ("TRIM_HORIZON", "LATEST", "AT_TIMESTAMP")
 _INTEGER_SETTINGS = (
     "BatchSize",
@@ -50,6 +56,8 @@ class Reader(NamedTuple):
     """The stream's ``RecordDistributionStrategy``."""
     log_level: Any = None
     """The function's ``ApplicationLogLevel``."""
+    ignored: tuple[str, ...] = ()
+    """Its settings that apply only to other event sources."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +65,8 @@ class Inspected:
     readers: list[Reader] = field(default_factory=list)
     consumers: dict[str, bool] = field(default_factory=dict)
     """The template's stream consumers, and whether each has tags."""
+    alarms: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The properties of each metric alarm, by logical ID or name."""
     unreadable: list[str] = field(default_factory=list)
     """Mappings whose settings a macro or an intrinsic function hides."""
     notes: list[str] = field(default_factory=list)
@@ -68,18 +78,20 @@ class Inspected:
 # --- a template -------------------------------------------------------------------------------
 
 
-def inspect_template(template: Template) -> Inspected:
+def inspect_template(template: Template, exports: dict[str, Services] | None = None) -> Inspected:
     """Raises ``InputError`` for a setting that CloudFormation would reject."""
     found = Inspected()
     for name, resource in template.resources.items():
         kind, properties = resource.get("Type"), section(resource, "Properties")
         found.acknowledged[name] = section(resource, "Metadata", "shardlane", "acknowledged")
         if kind == "AWS::Lambda::EventSourceMapping":
-            _add_mapping(found, template, name, properties)
+            _add_mapping(found, template, name, properties, exports or {})
         elif kind == _SAM_FUNCTION:
             _add_sam_events(found, template, name, resource)
         elif kind == _CONSUMER:
             found.consumers[name] = bool(section(template.evaluate(properties)).get("Tags"))
+        elif kind == "AWS::CloudWatch::Alarm":
+            found.alarms[name] = section(template.evaluate(properties))
         elif kind in _NESTED_STACKS:
             found.notes.append(f"{name}: nested stack not opened; lint its template separately")
         elif name == "Fn::Transform" or "Fn::Transform" in resource:
@@ -88,15 +100,19 @@ def inspect_template(template: Template) -> Inspected:
 
 
 def _add_mapping(
-    found: Inspected, template: Template, name: str, properties: dict[str, Any]
+    found: Inspected,
+    template: Template,
+    name: str,
+    properties: dict[str, Any],
+    exports: dict[str, Services],
 ) -> None:
     settings, source = template.evaluate(properties), properties.get("EventSourceArn")
     if not isinstance(settings, dict) or not settings:
         found.unreadable.append(name)
         return
-    kind, text = str(template.referenced(source)[1].get("Type")), _source_text(template, source)
-    if kind not in (_STREAM, _CONSUMER) and ":kinesis:" not in text:
-        if reason := next(_signs_of_another_service(kind, text, settings), None):
+    services = services_of(template, source, exports)
+    if "kinesis" not in services:
+        if reason := next(_signs_of_another_service(services, settings), None):
             found.notes.append(f"{name}: skipped because {reason}")
             return
         found.notes.append(f"{name}: the source is defined elsewhere; assumed to be Kinesis")
@@ -104,11 +120,9 @@ def _add_mapping(
     _add_reader(found, template, name, source, settings, function)
 
 
-def _signs_of_another_service(kind: str, source: str, settings: dict[str, Any]) -> Iterator[str]:
-    if _OTHER_TYPES.match(kind):
-        yield f"its source is an {kind}"
-    if "Fn::If" not in source and (service := _OTHER_ARNS.search(source)):
-        yield f"its source ARN belongs to the {service[1]} service"
+def _signs_of_another_service(services: Services, settings: dict[str, Any]) -> Iterator[str]:
+    if None not in services:
+        yield f"its source ARN belongs to the {' or '.join(sorted(map(str, services)))} service"
     for name in _OTHER_SETTINGS:
         if settings.get(name) not in (None, [], UNKNOWN):
             yield f"it sets {name}, which a Kinesis mapping does not support"
@@ -160,7 +174,9 @@ def _add_reader(
         fan_out = ("/consumer/" if ":kinesis:" in source_id else "consumer") in source_id.lower()
     strategy = template.evaluate(section(stream, "Properties").get("RecordDistributionStrategy"))
     level = _log_level(template, function)
-    found.readers.append(Reader(where, source_id, fan_out, mapping_from(settings), strategy, level))
+    ignored = tuple(name for name in _IGNORED_SETTINGS if section(settings, name))
+    mapping = mapping_from(settings)
+    found.readers.append(Reader(where, source_id, fan_out, mapping, strategy, level, ignored))
 
 
 def _source_text(template: Template, source: Any) -> str:
@@ -191,8 +207,12 @@ def _log_level(template: Template, function: dict[str, Any]) -> Any:
 
 
 def inspect_stream(clients: Clients, stream: str) -> Inspected:
-    """Returns the mappings on the stream and on its enhanced fan-out consumers."""
+    """Returns the mappings on the stream and its fan-out consumers, and the Region's alarms."""
     found, mappings = Inspected(), mappings_of(clients, stream)
+    alarms: dict[str, Any] = read_optional(
+        found.notes, "alarms not checked", {}, lambda: _alarms(clients)
+    )
+    found.alarms.update(alarms)
     if not mappings:
         return found
 
@@ -215,3 +235,9 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
         level = log_level(each.function)
         found.readers.append(Reader(where, each.source_arn, fan_out, each, strategy, level))
     return found
+
+
+def _alarms(clients: Clients) -> dict[str, Any]:
+    """Returns every metric alarm, because one without dimensions names no stream."""
+    pages = clients("cloudwatch").get_paginator("describe_alarms").paginate()
+    return {each["AlarmName"]: each for page in pages for each in page.get("MetricAlarms", ())}

@@ -11,9 +11,10 @@ from pathlib import Path
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.aws import account, add_account
+from shardlane_cli.event_sources import exported_services
 from shardlane_cli.files import InputError, read_text
 from shardlane_cli.inspected import Inspected, inspect_stream, inspect_template
-from shardlane_cli.lint_rules import RULES, LintFinding, lint
+from shardlane_cli.lint_rules import RULES, WARNINGS, LintFinding, lint
 from shardlane_cli.template import parse_template
 from shardlane_cli.terminal import counted, whole_number, wrapped
 from shardlane_cli.text import printable
@@ -55,6 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="RULE",
         help=f"turn off a rule; can be repeated. Rules: {', '.join(RULES)}",
     )
+    add("--strict", action="store_true", help="treat warnings as findings")
     add("--json", action="store_true", help="print the findings as JSON")
     add_account(parser)
 
@@ -75,8 +77,14 @@ def execute(given: argparse.Namespace) -> int:
         if finding.rule not in (given.ignore or ())
     ]
     notes = [prefix + note for prefix, each in inspected.items() for note in each.notes]
+    remarks = sys.stderr if given.json else sys.stdout
     for note in notes:
-        print(wrapped(note, "note: ", " " * 6), file=sys.stderr if given.json else sys.stdout)
+        print(wrapped(note, "note: ", " " * 6), file=remarks)
+    if not given.strict:
+        for each in findings:
+            if each.rule in WARNINGS and each.acknowledged is None:
+                print(f"warning: {_describe(each)}", file=remarks)
+        findings = [each for each in findings if each.rule not in WARNINGS]
     if given.json:
         print(json.dumps([asdict(each) for each in findings], indent=2))
     else:
@@ -99,18 +107,27 @@ def _inspect(given: argparse.Namespace) -> dict[str, Inspected]:
     if not files:
         problem = "the folder has no *.template.json file; specify a template or a cdk.out folder"
         raise InputError(path, problem)
-    return {
-        prefix: inspect_template(parse_template(read_text(file), str(file)))
-        for prefix, file in files.items()
+    templates = {
+        prefix: parse_template(read_text(file), str(file)) for prefix, file in files.items()
     }
+    exports = exported_services(templates.values())
+    return {prefix: inspect_template(each, exports) for prefix, each in templates.items()}
+
+
+def _describe(finding: LintFinding) -> str:
+    heading = printable(
+        f"{finding.where}: {finding.problem} [{finding.rule}]"
+    )  # one line, for grep
+    reason = wrapped(finding.reason, "  why: ", " " * 7)
+    label = "  fix: " if finding.acknowledged is None else "  acknowledged: "
+    return "\n".join(
+        (heading, reason, wrapped(finding.acknowledged or finding.fix, label, " " * 7))
+    )
 
 
 def _print(inspected: list[Inspected], findings: list[LintFinding]) -> None:
     for each in findings:
-        print(printable(f"{each.where}: {each.problem} [{each.rule}]"))  # one line, for grep
-        print(wrapped(each.reason, "  why: ", " " * 7))
-        label = "  fix: " if each.acknowledged is None else "  acknowledged: "
-        print(wrapped(each.acknowledged or each.fix, label, " " * 7))
+        print(_describe(each))
     accepted = sum(each.acknowledged is not None for each in findings)
     total = counted(len(findings) - accepted, "finding")
     total += f" ({accepted} more acknowledged)" if accepted else ""

@@ -15,12 +15,23 @@ from typing import Any, NamedTuple
 
 from shardlane_cli.inspected import Inspected, Reader
 from shardlane_cli.mappings import UNKNOWN
+from shardlane_cli.template import section
 
 MAX_READS_PER_S = 5
 """Per shard, shared by all polling readers. A standard mapping polls at least once per second."""
 MAX_EVENT_BYTES = 6 * 1024 * 1024
 ENVELOPE_BYTES = 564
 """The size of a record in a Lambda event, excluding its data."""
+REGIONAL_METRICS = (
+    "ClaimedAccountConcurrency",
+    "ConcurrentExecutions",
+    "Duration",
+    "Errors",
+    "Invocations",
+    "Throttles",
+    "UnreservedConcurrentExecutions",
+)
+"""Lambda also publishes these without dimensions, for all functions of a Region."""
 
 
 class Rule(NamedTuple):
@@ -28,6 +39,8 @@ class Rule(NamedTuple):
     fix: str
 
 
+WARNINGS = ("auto-distribution", "log-level", "ignored-settings", "alarm-without-dimensions")
+"""These rules fail the check only with ``--strict``, so that an upgrade does not fail a build."""
 RULES = {
     "endless-retries": Rule(
         "One record that cannot be processed blocks its shard until it expires. Records behind it "
@@ -88,6 +101,15 @@ RULES = {
         "Remove the tags. In the CDK, pass exclude_resource_types="
         "['AWS::Kinesis::StreamConsumer'] to Tags.of(app).add().",
     ),
+    "ignored-settings": Rule(
+        "These settings apply only to other event sources, such as SQS or Kafka.",
+        "Remove them. To control concurrency, use ParallelizationFactor.",
+    ),
+    "alarm-without-dimensions": Rule(
+        "AWS publishes this metric only with dimensions, so the alarm never receives data.",
+        "Add the metric's dimensions, such as StreamName, FunctionName, EventSourceMappingUUID or "
+        "QueueName.",
+    ),
     "not-checked": Rule(
         "The settings are missing or come from a macro or a condition, so a Kinesis mapping "
         "defined here cannot be checked.",
@@ -117,6 +139,11 @@ def lint(
         for rule, problem in _mapping_problems(reader, record_bytes)
     ]
     problems += _shared_problems(inspected, other_readers)
+    problems += [
+        ([name], "alarm-without-dimensions", f"the metric {metric} has no dimensions")
+        for name, alarm in inspected.alarms.items()
+        for metric in _metrics_without_dimensions(alarm)
+    ]
     return [
         LintFinding(", ".join(names), rule, problem, *RULES[rule], _reason(inspected, names, rule))
         for names, rule, problem in problems
@@ -154,6 +181,19 @@ def _mapping_problems(reader: Reader, record_bytes: int) -> Iterator[tuple[str, 
         yield "auto-distribution", "the stream's RecordDistributionStrategy is AUTO"
     if reader.log_level in ("WARN", "ERROR", "FATAL"):
         yield "log-level", f"the function's ApplicationLogLevel is {reader.log_level}"
+    if reader.ignored:
+        yield "ignored-settings", f"a Kinesis mapping does not use {', '.join(reader.ignored)}"
+
+
+def _metrics_without_dimensions(alarm: dict[str, Any]) -> Iterator[str]:
+    queries = alarm["Metrics"] if isinstance(alarm.get("Metrics"), list) else []
+    for metric in (alarm, *(section(each, "MetricStat", "Metric") for each in queries)):
+        namespace, name = metric.get("Namespace"), metric.get("MetricName")
+        required = namespace in ("AWS/Kinesis", "AWS/SQS") or (
+            namespace == "AWS/Lambda" and name not in REGIONAL_METRICS
+        )
+        if required and isinstance(name, str) and metric.get("Dimensions") in (None, []):
+            yield f"{namespace} {name}"
 
 
 def _is_empty(pattern: Any) -> bool:

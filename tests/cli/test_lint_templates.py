@@ -51,7 +51,8 @@ def lint(tmp_path, capsys):
         {"Ref": "ClaimsKinesisStreamArn"},
         {"Fn::ImportValue": "DynamoDBChangesStream"},
         {"Fn::GetAtt": ["Nested", "Outputs.Arn"]},
-        {"Fn::Join": [":", ["arn:aws", "kinesis", "eu-west-1", "1", "stream/x"]]},
+        {"Fn::Join": [":", ["arn:aws", {"Ref": "Service"}, "eu-west-1", "1", "stream/x"]]},
+        {"Fn::Join": ["", [{"Ref": "Prefix"}, "stream/x"]]},
         {"Fn::If": ["Legacy", "arn:aws:sqs:eu-west-1:1:q", {"Ref": "Source"}]},
     ],
     ids=str,
@@ -121,7 +122,7 @@ def test_automatic_distribution_is_found_behind_a_consumer(lint):
         "M": mapping(),
         "N": mapping(EventSourceArn={"Ref": "C"}),
     }
-    assert lint(resources)[1] == ["M auto-distribution", "N auto-distribution"]
+    assert lint(resources, "--strict")[1] == ["M auto-distribution", "N auto-distribution"]
 
 
 def test_a_log_level_that_hides_metrics_is_found_behind_aliases_and_globals(lint):
@@ -133,7 +134,7 @@ def test_a_log_level_that_hides_metrics_is_found_behind_aliases_and_globals(lint
         "N": mapping(FunctionName={"Fn::Join": ["", [{"Ref": "Function"}, ":live"]]}),
         "F": sam(),
     }
-    findings = lint(resources, Globals={"Function": quiet})[1]
+    findings = lint(resources, "--strict", Globals={"Function": quiet})[1]
     assert findings == ["M log-level", "N log-level", "F.Events.E log-level"]
 
 
@@ -158,3 +159,70 @@ def test_a_cloud_assembly_is_linted_by_template(lint, tmp_path, capsys):
 def test_a_misspelled_starting_position_does_not_pass(lint):
     status, _, error = lint({"M": mapping(StartingPosition="Latest")})
     assert (status, "got 'Latest'" in error) == (2, True)
+
+
+TABLE = {"Fn::GetAtt": ["Table", "StreamArn"]}
+TABLE_ARN = "arn:aws:dynamodb:eu-west-1:1:table/t/stream/1"
+
+
+@pytest.mark.parametrize(
+    ("source", "status"),
+    [
+        ({"Fn::If": ["New", TABLE, TABLE_ARN]}, 0),
+        ({"Fn::If": ["New", TABLE, SOUND["EventSourceArn"]]}, 1),
+        ({"Fn::Join": [":", ["arn", {"Ref": "AWS::Partition"}, "dynamodb", "eu-west-1"]]}, 0),
+        ({"Fn::Sub": "arn:${AWS::Partition}:dynamodb:${AWS::Region}:1:table/t/stream/1"}, 0),
+        ({"Fn::FindInMap": ["Stages", {"Ref": "Stage"}, "Table"]}, 0),
+        ({"Fn::FindInMap": ["Stages", {"Ref": "Stage"}, "Other"]}, 1),
+        ({"Fn::ImportValue": "learn:app:dynamodb:changes"}, 1),
+    ],
+    ids=str,
+)
+def test_a_source_is_skipped_only_if_it_cannot_be_kinesis(source, status, lint):
+    resources = {
+        "Table": resource("DynamoDB::Table"),
+        "M": mapping(EventSourceArn=source, StartingPosition="LATEST"),
+    }
+    assert lint(resources, Mappings={"Stages": {"dev": {"Table": TABLE_ARN}}})[0] == status
+
+
+def test_an_import_is_resolved_within_a_cloud_assembly(lint, tmp_path):
+    imported = mapping(EventSourceArn={"Fn::ImportValue": "Changes"}, StartingPosition="LATEST")
+    assert lint({"M": imported})[0] == 1
+    data = {
+        "Resources": {"Table": resource("DynamoDB::Table")},
+        "Outputs": {"Arn": {"Value": TABLE, "Export": {"Name": "Changes"}}},
+    }
+    (tmp_path / "data.template.json").write_text(json.dumps(data))
+    assert main(["lint", str(tmp_path)]) == 0
+
+
+AGE = {"Namespace": "AWS/Lambda", "MetricName": "IteratorAge"}
+
+
+@pytest.mark.parametrize(
+    ("rule", "cause"),
+    [
+        ("ignored-settings", mapping(ScalingConfig={"MaximumConcurrency": 2})),
+        ("alarm-without-dimensions", resource("CloudWatch::Alarm", **AGE)),
+        (
+            "alarm-without-dimensions",
+            resource("CloudWatch::Alarm", Metrics=[{"MetricStat": {"Metric": AGE}}]),
+        ),
+    ],
+)
+def test_a_warning_fails_only_a_strict_check(rule, cause, lint):
+    status, findings, warnings = lint({"R": cause})
+    assert (status, findings, f"[{rule}]" in warnings) == (0, [], True)
+    assert lint({"R": cause}, "--strict") == (1, [f"R {rule}"], "")
+    assert lint({"R": cause}, "--strict", "--ignore", rule) == (0, [], "")
+    accepted = {"R": cause | {"Metadata": {"shardlane": {"acknowledged": {rule: "Intended"}}}}}
+    assert lint(accepted) == (0, [], "")
+    assert lint(accepted, "--strict")[0] == 0
+
+
+@pytest.mark.parametrize(
+    "change", [{"MetricName": "Errors"}, {"Namespace": "Shop"}, {"Dimensions": {"Fn::If": []}}]
+)
+def test_an_alarm_that_can_receive_data_passes(change, lint):
+    assert lint({"A": resource("CloudWatch::Alarm", **AGE | change)}, "--strict") == (0, [], "")
