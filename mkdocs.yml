@@ -21,6 +21,10 @@ plugins:
         python:
           paths: [layers/shardlane/python, .]
           options:
+            extensions: [dataclasses, tools/docs_api.py]
+            filters:
+              - "!^_"
+              - "!^(checkpoint_for|from_event|inner|reader|stand_ins|start_ms|with_.*)$"
             show_source: false
             show_root_heading: true
             show_root_full_path: false
