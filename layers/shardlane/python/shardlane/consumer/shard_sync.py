@@ -70,6 +70,8 @@ class ShardSync:
         self._hurry = Signal()
         self._listing: Listing | None = None
         self._warned_of_routing = False
+        self._initialized = asyncio.Event()
+        """Set once every listed shard has a lease. Later shards are newer than this run."""
 
     async def run(self) -> None:
         """Audits for ever. Raises ``StreamRecreated`` or ``StreamNotFound``."""
@@ -132,6 +134,7 @@ class ShardSync:
     async def with_leases(self, parent: Lease, children: tuple[Shard, ...]) -> frozenset[str]:
         """Makes sure that the children of an ended shard have leases; returns their names.
         ``children`` may be empty: then the listing is asked."""
+        await self._initialized.wait()  # The start position may apply to these children.
         if not children:
             shards = (await self._list()).values()
             children = tuple(each for each in shards if parent.shard_id in each.parents)
@@ -211,16 +214,12 @@ class ShardSync:
         return True
 
     async def _create_missing(self, rows: dict[str, Lease], shards: dict[str, Shard]) -> bool:
-        """Parents first: whether a shard's past counts is seen by whether its parent's lease was
-        there before."""
-        created: set[str] = set()
+        """Creates parents first, because a child's position follows from their leases."""
         start, start_ms = self._start_of_new(rows)
+        requested_shard = None if rows else start.shard_id
         finished = finished_ancestors(shards, rows)
         for shard in without_lease(shards, rows):
-            was_read = any(
-                parent in finished or (parent in rows and parent not in created)
-                for parent in shard.parents
-            )
+            parents = [rows[each] for each in sorted(shard.parents) if each in rows]
             if shard.shard_id in finished:
                 # Stored, because seeking its children back would erase the evidence.
                 children = (x.shard_id for x in shards.values() if shard.shard_id in x.parents)
@@ -228,19 +227,32 @@ class ShardSync:
             elif self.ages.known_since_s(shard.shard_id) is not None:
                 _log.error("%s: the lease was deleted; restarting at TRIM_HORIZON", shard.shard_id)
                 lease = self._lease(shard)
-            elif was_read:
+            elif shard.parents & finished:
                 lease = self._lease(shard)
+            elif parents and shard.shard_id != requested_shard:
+                lease = self._lease(shard, *self._start_of_child(parents))
             else:
                 lease = self._lease(shard, start.checkpoint_for(shard.shard_id), start_ms)
             answer = await self.table.create(lease)
             if isinstance(answer, Unknown):
                 return False
             if isinstance(answer, Done):
-                created.add(shard.shard_id)
                 rows[shard.shard_id] = lease
             elif isinstance(answer, Refused) and answer.row is not None:
                 rows[shard.shard_id] = answer.row
+        self._initialized.set()
         return True
+
+    def _start_of_child(self, parents: list[Lease]) -> tuple[Checkpoint, int | None]:
+        """A child is read completely, unless its parents are still at their start time.
+
+        In that case it may be older than that time too. The time comes from the table and not from
+        ``start``, which can differ between processes and restarts.
+        """
+        if self._initialized.is_set() or not all(map(_is_at_start_time, parents)):
+            return HORIZON, None
+        earliest = min(parents, key=lambda parent: parent.start_ms or 0)
+        return earliest.checkpoint, earliest.start_ms
 
     def _start_of_new(self, rows: dict[str, Lease]) -> tuple[Position, int | None]:
         """Where shards begin that have neither a lease nor a parent with one: at the position
@@ -259,3 +271,9 @@ class ShardSync:
             if isinstance(await self.table.delete(row.shard_id, row.counter), Unknown):
                 return False
         return True
+
+
+def _is_at_start_time(row: Lease) -> bool:
+    """A KCL lease has no ``caught_up_ms``. Its ``start_ms`` only shows when it was taken over."""
+    has_times = row.start_ms is not None and row.caught_up_ms is not None
+    return has_times and row.checkpoint.value in (LATEST, AT_TIMESTAMP)
