@@ -33,7 +33,15 @@ def page_decoder() -> Decode:
         import msgspec
     except ImportError:
         return _with_json
-    return msgspec.json.Decoder(_Page).decode
+    decoder = msgspec.json.Decoder(_Page)
+
+    def decode(body: bytes) -> Any:
+        try:
+            return decoder.decode(body)
+        except msgspec.DecodeError as error:  # Not a ValueError in msgspec 0.20.
+            raise ValueError(f"the response has no valid Records field: {error}") from error
+
+    return decode
 
 
 def _with_json(body: bytes) -> Any:
