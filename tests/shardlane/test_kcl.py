@@ -346,3 +346,12 @@ def test_a_bad_record_can_be_dropped_once_later_records_succeed_again(incident):
     engine = incident.engine(handle, on_failure=FailurePolicy.drop(attempts=2), draw=lambda: 0.5)
     engine.deliver([(str(n), str(n)) for n in range(120)])
     assert (len(incident.seen), engine.checkpoints[-1]) == (10, ("120", 0))
+
+
+def test_a_throttled_checkpoint_is_repeated_at_shutdown():
+    engine = Engine(kcl.KeyedRecordProcessor(STREAM, failing(0, "", [])))
+    engine.refusal = "ThrottlingException"
+    engine.deliver([("alice", "a1")])
+    engine.refusal = None
+    engine.processor.shutdown_requested(SimpleNamespace(checkpointer=engine))
+    assert engine.checkpoints == [("1", 0)]

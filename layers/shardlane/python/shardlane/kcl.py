@@ -85,6 +85,7 @@ class KeyedRecordProcessor:
         self._follows_crash = False
         self._settled: tuple[str, int] | None = None
         """The position up to which every record is settled."""
+        self._checkpoint_failed = False
         self._needs_successes = False
         """A record cannot be dropped until others succeed, so it must not be retried alone."""
         self._gave_up = False
@@ -130,7 +131,9 @@ class KeyedRecordProcessor:
         self._clear_marker()
 
     def shutdown_requested(self, shutdown_requested_input: Any) -> None:
-        """Called by the engine at shutdown. Settled records are already checkpointed."""
+        """Called by the engine at shutdown. Repeats the last checkpoint if it failed."""
+        if self._checkpoint_failed:
+            self._checkpoint(shutdown_requested_input.checkpointer)
         self._clear_marker()
 
     def redrive_each_minute(self) -> None:
@@ -189,7 +192,9 @@ class KeyedRecordProcessor:
             return
         try:
             checkpointer.checkpoint(*self._settled)
+            self._checkpoint_failed = False
         except Exception as error:  # Each engine has its own CheckpointError.
+            self._checkpoint_failed = True
             # ShutdownException means a lost lease. The next checkpoint makes up for other errors.
             self._gave_up |= getattr(error, "value", None) == "ShutdownException"
             _log.warning("%s: checkpoint at %s failed: %r", self._shard_id, self._settled[0], error)
