@@ -21,6 +21,8 @@ class _Lane:
     queue: deque[Delivery] = field(default_factory=deque)
     priority: deque[Delivery] = field(default_factory=deque)
     """Retries and redriven records, which start before those in ``queue``."""
+    unblocked: deque[Delivery] = field(default_factory=deque)
+    """For batches: records that were set aside. They are older than those in ``queue``."""
     queue_first_until_s: float = -inf
     """After a failure, ``queue`` goes first for as long as the failed call took. Otherwise a few
     records that keep timing out would occupy the lane permanently."""
@@ -84,6 +86,11 @@ class Lanes:
                 lane.running += 1
             if lane.priority and (now_s >= lane.queue_first_until_s or not lane.queue):
                 delivery = lane.priority.popleft()
+            elif lane.unblocked:
+                delivery = lane.unblocked.popleft()
+                if (behind := self.aside.get(_key(delivery))) is not None:
+                    behind.append(delivery)
+                    continue
             elif lane.queue:
                 delivery = lane.queue.popleft()
                 delivery.shard.waiting -= 1
@@ -104,7 +111,7 @@ class Lanes:
     def start_many(self, limit: int, now_s: float) -> list[Delivery]:
         """Start up to ``limit`` records of the only lane, which must have that many free slots."""
         (lane,) = self._lanes
-        if self.aside or lane.priority:
+        if self.aside or lane.priority or lane.unblocked:
             return list(islice(iter(lambda: self.start_next(None, now_s), None), limit))
         started = [lane.queue.popleft() for _ in range(min(limit, len(lane.queue)))]
         for delivery in started:
@@ -172,6 +179,8 @@ class Lanes:
         for lane in self._lanes:
             if lane.priority:
                 lane.priority = _without_abandoned(lane.priority)
+            if lane.unblocked:
+                lane.unblocked = _without_abandoned(lane.unblocked)
         for key, before in list(self.aside.items()):
             self.aside[key] = behind = _without_abandoned(before)
             if not behind:
@@ -184,12 +193,16 @@ class Lanes:
             "waiting": self.waiting,
             "waiting_bytes": self.waiting_bytes,
             "keys_aside": len(self.aside),
-            "queued": sum(len(lane.queue) + len(lane.priority) for lane in self._lanes),
+            "queued": sum(len(x.queue) + len(x.priority) + len(x.unblocked) for x in self._lanes),
             "running": sum(lane.running for lane in self._lanes),
         }
 
     def _list(self, lane: _Lane) -> None:
-        if not lane.listed and lane.running < self._width and (lane.queue or lane.priority):
+        if (
+            not lane.listed
+            and lane.running < self._width
+            and (lane.queue or lane.priority or lane.unblocked)
+        ):
             lane.listed = True
             self.ready.append(lane)
 
@@ -204,10 +217,11 @@ class Lanes:
         if behind is None or behind[0] is not delivery:
             return
         behind.popleft()
-        if behind:
+        if behind and self._width == 1:
             self.prioritize(behind[0])
         else:
-            del self.aside[key]
+            # With one record per batch, a busy key would never catch up.
+            self._lanes[delivery.lane].unblocked.extendleft(reversed(self.aside.pop(key)))
 
 
 def _assign_lanes(deliveries: Sequence[Delivery], count: int) -> None:
