@@ -5,8 +5,10 @@ import logging
 
 import pytest
 
+from shardlane import FailurePolicy, ParkingLot
 from shardlane.consumer import Bounds, MemoryLeaseStore, Source
 from shardlane.consumer.errors import ConsumerEvicted, KinesisRefused, StreamNotFound
+from shardlane.parking.stores import MemoryParkingStore
 from shardlane_lab.virtual_time import wall_ms
 from tests.shardlane.consumer.sim.stage import play
 
@@ -151,3 +153,54 @@ def test_a_stream_that_ignores_partition_keys_is_reported_once(shards, warnings,
 
     play(scene, shards=shards)
     assert log.text.count("RecordDistributionStrategy AUTO") == warnings
+
+
+@pytest.mark.parametrize("batches", [False, True])
+async def test_a_hanging_handler_is_reported_although_reads_succeed(stage, batches, log):
+    release = asyncio.Event()
+
+    async def hang(_):
+        await release.wait()
+
+    number = stage.put("1")
+    subscription = stage.start_batches(hang) if batches else stage.start(hang)
+    await asyncio.sleep(290)
+    assert stall_reason(subscription) is None
+    await asyncio.sleep(90)
+    assert number in (stall_reason(subscription) or "")
+    assert sum("no progress" in line and number in line for line in log.messages) == 2
+    release.set()
+    await asyncio.sleep(0.1)
+    assert stall_reason(subscription) is None
+
+
+async def test_a_hanging_redrive_is_reported_with_the_shard_that_it_blocks(stage, log):
+    async def fail_then_hang(record):
+        if len(stage.seen) == 1:
+            raise ValueError
+        await asyncio.Future()
+
+    lot = ParkingLot(consumer="app", store=MemoryParkingStore(owns=stage.store.owns))
+    parked = stage.put("1")
+    policy = FailurePolicy.park(lot, attempts=1)
+    subscription = stage.start(fail_then_hang, source=FAN_OUT, on_failure=policy)
+    await stage.until(2, within_s=90)
+    blocked = stage.put("2", "other")
+    await asyncio.sleep(320)
+    assert blocked in (stall_reason(subscription) or "")
+    assert any("redrive" in line and parked in line for line in log.messages)
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["slow", "retried"])
+async def test_a_handler_that_returns_is_not_reported_as_hanging(stage, fails, log):
+    async def slow(record):
+        await asyncio.sleep(100)
+        if fails:
+            raise ValueError
+
+    for number in range(8):
+        stage.put(str(number))
+    stage.start(slow, source=FAN_OUT)
+    await asyncio.sleep(700)
+    assert len(stage.seen) > 5
+    assert "no progress" not in log.text

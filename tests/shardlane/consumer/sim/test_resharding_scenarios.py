@@ -404,3 +404,21 @@ def test_a_stream_that_is_not_there_is_an_error_that_names_it() -> None:
 
     with pytest.raises(StreamNotFound, match=STREAM):
         play(scene)
+
+
+async def test_a_seek_that_its_caller_cancels_does_not_end_the_run(stage, monkeypatch):
+    stage.put("1")
+    subscription = stage.start()
+    await asyncio.sleep(5)
+    write = stage.table.write
+
+    async def write_slowly(*arguments):
+        await asyncio.sleep(1)
+        return await write(*arguments)
+
+    monkeypatch.setattr(stage.table, "write", write_slowly)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(subscription.seek(Position.horizon()), 0.5)
+    await asyncio.sleep(5)
+    assert (await stage.stop(subscription)).is_clean
+    assert stage.data == ["1", "1"]

@@ -14,6 +14,7 @@ from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.lot_client import LotClient
 from shardlane.consumer.plan import WorkerPlan
 from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.stall import HANGING_AFTER_S
 from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.threads import Signal, loop_caller
 from shardlane.errors import ParkingError, StoreUnavailable
@@ -204,10 +205,18 @@ class Redriver:
         return [*[None] * handled, *failed]
 
     async def _wait_until_idle(self, shard: ShardProgress, changed: Signal) -> None:
-        until_s = None if self._timeout_s is None else self._loop.time() + self._timeout_s
+        began_s = self._loop.time()
+        until_s = inf if self._timeout_s is None else began_s + self._timeout_s
         while not (self.channel.is_idle(shard) or self._closed):
-            if not await changed.wait(until_s):
-                until_s = None
+            warning_s = self._loop.time() + HANGING_AFTER_S + self.plan.wait_s
+            wake_s = min(until_s, warning_s)
+            if await changed.wait(None if wake_s == inf else wake_s):
+                continue
+            if warning_s < until_s:
+                message = "%s has blocked all redrives for %.0f s: a handler has not returned"
+                _log.warning(message, str(shard.oldest), self._loop.time() - began_s)
+            else:
+                until_s = inf
                 self.channel.close(shard, lost=True)
                 if (running := shard.oldest) is not None:
                     message = f"the handler took more than {self._timeout_s:g} s"

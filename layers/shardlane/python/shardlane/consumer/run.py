@@ -182,6 +182,7 @@ class Run:
                 abandon=self._cancel_handlers,
                 counters=self.counters,
                 random=random,
+                batch_wait_s=self._plan.wait_s,
             )
             if held.lease.switches:  # An owner has died since the last checkpoint.
                 self.failures.search_for_crash(consumer.reading, self._kinesis.service_ms())

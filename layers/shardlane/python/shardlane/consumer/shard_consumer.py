@@ -30,7 +30,7 @@ from shardlane.consumer.progress import ServiceRecord, ShardProgress
 from shardlane.consumer.reader import Read, ShardMissing, StartingPosition
 from shardlane.consumer.retention import GapDetector
 from shardlane.consumer.shard_sync import ShardSync
-from shardlane.consumer.stall import StallGuard
+from shardlane.consumer.stall import HangGuard, StallGuard
 from shardlane.consumer.stats import Counters, ShardStats
 from shardlane.consumer.threads import Signal, loop_caller
 
@@ -79,6 +79,8 @@ class ShardConsumer:
     """Cancels what can be cancelled of a lost reading."""
     counters: Counters
     random: Random
+    batch_wait_s: float = 0.0
+    """How long a record may wait for its batch to fill."""
 
     def __post_init__(self) -> None:
         self.position = StartingPosition.of(self.held.lease)
@@ -102,6 +104,7 @@ class ShardConsumer:
         """When a checkpoint was written last; the owner before may have written one just then."""
         self._confirmations: list[tuple[float, asyncio.Future[None]]] = []
         self._stall = StallGuard(self._clock_s())
+        self._hang = HangGuard(self.batch_wait_s)
         self._waiting_for: Callable[[], str] | None = None
         """Describes what the reader is waiting for, unless that is Kinesis."""
         self._gaps = GapDetector(self.held.lease)
@@ -152,7 +155,7 @@ class ShardConsumer:
             self._seek.done.set_result(False)
         self._seek = _Seek(checkpoint, start_ms)
         self._for_writer.set()
-        return await self._seek.done
+        return await asyncio.shield(self._seek.done)  # The write may already be under way.
 
     # --- reading ----------------------------------------------------------------------------
 
@@ -426,6 +429,8 @@ class ShardConsumer:
         if self._stall.take_warning(now_s) and (reason := self._stall_reason(now_s)):
             idle_s = now_s - self._stall.read_s
             _log.warning("%s: no successful read for %.0f s: %s", self.shard_id, idle_s, reason)
+        if reason := self._hang.take_warning(self.reading.oldest, now_s):
+            _log.warning("%s: %s", self.shard_id, reason)
 
     def _stall_reason(self, now_s: float) -> str | None:
         if self._drain_until_s is not None or not self._stall.is_stalled(now_s):
@@ -461,5 +466,5 @@ class ShardConsumer:
             checkpoint=checkpoint.value,
             checkpoint_age_ms=(now_s - self._checkpoint_s) * 1000 if is_behind else 0.0,
             renewed_ms=(now_s - held.renewed_s) * 1000,
-            stall_reason=self._stall_reason(now_s),
+            stall_reason=self._stall_reason(now_s) or self._hang.reason(oldest, now_s),
         )

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from shardlane.consumer.progress import Delivery
+
 STALLED_AFTER_S = 60.0
+HANGING_AFTER_S = 300.0
+"""Longer than a stalled read, because a healthy handler can take minutes."""
 
 
 class StallGuard:
@@ -32,3 +36,37 @@ class StallGuard:
             return False
         self.warning_due_s = now_s + STALLED_AFTER_S
         return True
+
+
+class HangGuard:
+    """Notices a handler that does not return. On a quiet shard, reads still succeed then.
+
+    It samples the oldest unsettled record at each lease renewal, so it adds no cost per record.
+    """
+
+    def __init__(self, batch_wait_s: float) -> None:
+        self._limit_s = HANGING_AFTER_S + batch_wait_s
+        self._attempt: tuple[Delivery, int] | None = None
+        self._since_s = self._warning_due_s = 0.0
+
+    def take_warning(self, oldest: Delivery | None, now_s: float) -> str | None:
+        """Takes a sample. Returns the reason once a minute while there is no progress."""
+        if (attempt := _attempt_of(oldest)) != self._attempt:
+            self._attempt, self._since_s = attempt, now_s
+        reason = self.reason(oldest, now_s) if now_s >= self._warning_due_s else None
+        if reason is not None:
+            self._warning_due_s = now_s + STALLED_AFTER_S
+        return reason
+
+    def reason(self, oldest: Delivery | None, now_s: float) -> str | None:
+        attempt, idle_s = _attempt_of(oldest), now_s - self._since_s
+        if attempt is None or attempt != self._attempt or idle_s < self._limit_s:
+            return None
+        record = attempt[0]
+        state = "is still being handled" if record.state == "running" else "waits for a busy lane"
+        return f"no progress for {idle_s:.0f} s: record {record.sequence_number} {state}"
+
+
+def _attempt_of(record: Delivery | None) -> tuple[Delivery, int] | None:
+    """A failed attempt counts as progress, because the failure policy reports it."""
+    return None if record is None or record.state == "backing off" else (record, record.failures)

@@ -98,7 +98,7 @@ class ShardStats:
     renewed_ms: float
     """How long ago the lease was last written."""
     stall_reason: str | None = None
-    """Why the shard has had no successful read for a minute, or None if it is not stalled."""
+    """Why the shard has had no read for a minute or no progress for five. Otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)
