@@ -16,8 +16,8 @@ def problems() -> Iterator[str]:
     if sys.version_info < PYTHON:
         found = ".".join(str(part) for part in sys.version_info[:3])
         yield (
-            "Python 3.11 or newer is needed, this is " + found + " (" + sys.executable + ")."
-            " Name another one: make setup PYTHON=/path/to/python3.11"
+            "Python 3.11 or later is required, got " + found + " (" + sys.executable + ")."
+            " To use another interpreter, run: make setup PYTHON=/path/to/python3.11"
         )
     try:
         import ensurepip
@@ -29,12 +29,12 @@ def problems() -> Iterator[str]:
         yield "Python's venv module is missing. On Debian: apt-get install python3-venv"
     node = shutil.which("node")
     if node is None:
-        yield "Node.js 20 or newer is needed (the AWS CDK runs on it); `node` is not on the PATH."
+        yield "The AWS CDK requires Node.js 20 or later, but `node` is not on the PATH."
         return
     version = subprocess.run([node, "--version"], capture_output=True, text=True, check=False)
     found = version.stdout.strip().lstrip("v")
     if not found.split(".")[0].isdigit() or int(found.split(".")[0]) < NODE:
-        yield "Node.js 20 or newer is needed, " + node + " is " + (found or "unknown") + "."
+        yield "Node.js 20 or later is required, but " + node + " is " + (found or "unknown") + "."
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ def main() -> int:
         has_uv = with_pip(Path(sys.executable), ("uv",))
         installed = has_uv and install_python(with_uv)
         if not installed:
-            print("Without uv: with pip, which takes some minutes …", flush=True)
+            print("Installing with pip instead of uv, which takes a few minutes …", flush=True)
             installed = install_python(with_pip)
         return 0 if installed and javascript.result() else 1
 

@@ -52,7 +52,7 @@ class UnknownFunction(LabError):
 
     def __init__(self, name: str, known: Iterable[str]) -> None:
         listed = ", ".join(sorted(known)) or "none"
-        super().__init__(f"no function named {name!r} in the template; it has: {listed}")
+        super().__init__(f"no function named {name!r} in the template; choose from: {listed}")
 
 
 class MappingError(LabError):

@@ -32,7 +32,7 @@ class _JumpingSelector(selectors.SelectSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise Deadlock("every task waits and no timer is set; is something awaited for ever?")
+            raise Deadlock("deadlock: every task is waiting and no timer is set")
         if timeout > 0:
             self.now_s += timeout
         return []

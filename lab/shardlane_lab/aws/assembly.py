@@ -95,7 +95,7 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
         if artifact.get("type") == "aws:cloudformation:stack"
     ]
     if not stacks:
-        raise TemplateError(f"{folder / 'manifest.json'} names no stack")
+        raise TemplateError(f"{folder / 'manifest.json'} lists no stacks")
     return tuple(stacks)
 
 

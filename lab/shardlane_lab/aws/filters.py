@@ -155,7 +155,7 @@ def _names(pattern: Mapping[str, Any]) -> set[str]:
 
 def _check_data(pattern: Mapping[str, Any], text: str) -> None:
     if "data" in pattern and not isinstance(pattern["data"], dict):
-        raise FilterError(f"the filter pattern {text!r}: data must be an object, since it is JSON")
+        raise FilterError(f"the filter pattern {text!r}: data must be an object")
     for each in pattern.get("$or", ()):
         _check_data(each, text)
 
@@ -184,9 +184,7 @@ def _check_rule(rule: Any, text: str) -> None:
         )
     name, argument = next(iter(rule.items()))
     if name == "numeric" and not _is_numeric(argument):
-        raise FilterError(
-            f"the filter pattern {text!r}: numeric takes pairs of operator and number"
-        )
+        raise FilterError(f"the filter pattern {text!r}: numeric requires operator-number pairs")
 
 
 def _is_numeric(argument: Any) -> bool:

@@ -134,7 +134,7 @@ class LocalFunction:
         """Invocations under way end on the code that they have, and their sandboxes with them."""
         before, self._code = self._code, fingerprint(self.config.code_folder)
         if self._code != before:
-            self._log("the code was edited: loading it anew")
+            self._log("the code changed; reloading the function")
             for sandbox in (*self._busy, *self._idle):
                 sandbox.stale = True
 

@@ -151,7 +151,9 @@ class Resolver:
             case "Fn::Select":
                 index, values = self._resolve(stack, argument)
                 if not 0 <= int(index) < len(values):
-                    raise TemplateError(f"Fn::Select of {index} in a list of {len(values)}")
+                    raise TemplateError(
+                        f"the Fn::Select index must be below {len(values)}, got {index}"
+                    )
                 return values[int(index)]
             case "Fn::Split":
                 separator, text = self._resolve(stack, argument)
@@ -210,8 +212,7 @@ class Resolver:
         if (kind, name) == ("AWS::Kinesis::StreamConsumer", "StreamARN"):
             return str(self.resolve(stack, properties["StreamARN"]))
         raise TemplateError(
-            f"{stack.name}/{logical_id} ({kind}): Fn::GetAtt of {name!r} has no value on this "
-            "machine"
+            f"{stack.name}/{logical_id} ({kind}): Fn::GetAtt of {name!r} is not supported locally"
         )
 
     def _import_value(self, name: str) -> Any:

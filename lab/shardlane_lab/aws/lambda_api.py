@@ -149,7 +149,7 @@ class LambdaApi:
             if match and method == request.method:
                 return await handler(unquote(match["name"]), query, body)
         raise _Refusal(
-            "UnsupportedOperationException", f"{request.method} {url.path} is not served here"
+            "UnsupportedOperationException", f"{request.method} {url.path} is not supported locally"
         )
 
     # --- mappings -----------------------------------------------------------------------------
@@ -289,7 +289,7 @@ def _page(query: _Query) -> tuple[int, int]:
         size = int(query.get("MaxItems", MOST_ITEMS))
         return int(query.get("Marker", 0)), max(1, min(MOST_ITEMS, size))
     except ValueError as error:
-        message = "Marker or MaxItems is not what this service gave or takes"
+        message = "Marker or MaxItems is not valid"
         raise _Refusal("InvalidParameterValueException", message) from error
 
 

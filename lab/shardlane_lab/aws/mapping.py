@@ -282,7 +282,7 @@ class EventSourceMapping:
                 if error.code not in PASSING:
                     raise
             except ConnectionError as broken:
-                log.debug("%s had no answer: %r", operation, broken)
+                log.debug("%s got no response: %r", operation, broken)
             await asyncio.sleep(self.rng.uniform(0.0, ceiling_s))
             ceiling_s = min(5.0, ceiling_s * 2)
 
@@ -395,7 +395,7 @@ class Subscriber:
                 except StopAsyncIteration:
                     return
                 except (ConnectionError, TimeoutError) as broken:
-                    log.debug("a subscription broke: %r", broken)
+                    log.debug("a subscription failed: %r", broken)
                     return
                 except ServiceError as error:
                     _raise_unless_passing(error)
@@ -648,7 +648,7 @@ class Slice:
                 if not result.failed:
                     return
             except InvocationRefused as refusal:
-                log.debug("the end of a window was refused: %s", refusal)
+                log.debug("a window's final invocation was rejected: %s", refusal)
             await asyncio.sleep(self._config.undocumented.pause_s(failures))
             failures += 1
 

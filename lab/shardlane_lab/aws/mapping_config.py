@@ -58,12 +58,11 @@ class Undocumented:
     age_takes_whole_batch: bool = False
     """Whether one record over the maximum age causes its whole batch to be discarded."""
     first_reported_is_halved: bool = False
-    """With bisect on: whether a batch of which the first record is reported is split in halves.
-    A split at that record would leave the batch as it is, so without this it is retried whole
-    and, in the end, given up whole."""
+    """With bisecting: whether a batch is halved when its first record is reported as failed.
+    Otherwise the whole batch is retried and eventually discarded."""
     retry_first_s: float = 0.5
-    """Pause before the first retry of a batch; doubled with each further one. The service made
-    eight attempts in a record's first minute."""
+    """The delay before a batch's first retry, which doubles with each retry. In recordings, Lambda
+    made eight attempts in the first minute."""
     retry_longest_s: float = 16.0
 
     def pause_s(self, failures_before: int) -> float:
@@ -154,9 +153,9 @@ def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
     apply to Kinesis."""
     unknown = sorted(set(properties) - set(_PARAMETERS) - _OTHERS)
     if unknown:
-        raise MappingError(f"{', '.join(unknown)}: not a parameter of a mapping on Kinesis")
+        raise MappingError(f"{', '.join(unknown)}: not supported for a Kinesis mapping")
     if "StartingPosition" not in properties:
-        raise MappingError("StartingPosition is missing: a mapping on Kinesis needs it")
+        raise MappingError("StartingPosition is missing; a Kinesis mapping requires it")
     types = properties.get("FunctionResponseTypes", [])
     wrong = [each for each in types if each != "ReportBatchItemFailures"]
     if wrong:

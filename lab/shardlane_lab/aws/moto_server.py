@@ -49,7 +49,9 @@ class LockedApplication:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         service = signed_for(environ)
         if service is not None and service not in SERVICES:
-            return _refuse(start_response, f"{service!r} is not served here; served are {_NAMES}")
+            return _refuse(
+                start_response, f"{service!r} is not available locally; use one of {_NAMES}"
+            )
         # Read before the lock: a client that sends slowly holds up nobody.
         length = -1 if environ.get("wsgi.input_terminated") else environ.get("CONTENT_LENGTH")
         body = environ["wsgi.input"].read(int(length or 0))

@@ -74,7 +74,7 @@ class LocalAws:
             async with asyncio.timeout(STARTED_WITHIN_S):
                 line = await self._process.stdout.readline()
         except TimeoutError:
-            return {"error": f"no answer within {STARTED_WITHIN_S:.0f} s"}
+            return {"error": f"no response within {STARTED_WITHIN_S:.0f} s"}
         said: dict[str, Any] = json.loads(line) if line else {"error": "the process ended"}
         return said
 

@@ -19,8 +19,8 @@ FOLDER = "poison"
 def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "poison",
-        help="Compare how failures affect shardlane and Powertools",
-        description="Simulate a failing key on a busy shard in virtual time, and compare shardlane "
+        help="compare how failures affect shardlane and Powertools",
+        description="Simulates a failing key on one shard in virtual time, and compares shardlane "
         "with Powertools' BatchProcessor, with and without bisecting. Use --incident to simulate "
         "a larger failure instead.",
     )

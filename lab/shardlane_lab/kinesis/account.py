@@ -652,8 +652,8 @@ class Call:
         life_s, age_s = self.account.limits.token_life_s, (self.now_ms - found.issued_ms) / 1000
         if life_s is not None and age_s > life_s:
             raise errors.expired_token(
-                f"The NextToken was issued {int(age_s)} s ago and lives {life_s:g} s: start the "
-                f"listing again."
+                f"The NextToken was issued {int(age_s)} s ago and expired after {life_s:g} s. "
+                "Restart the listing."
             )
         return found
 

@@ -25,7 +25,7 @@ async def changed_within(changed: asyncio.Event, ms: float) -> None:
     changed.clear()
 
 
-_CUT = "the connection was cut, by request of the fault plan"
+_CUT = "the connection was reset (injected fault)"
 
 
 class InProcessKinesis:
@@ -107,5 +107,5 @@ async def _suffer(fault: Fault, subscription: Subscription, changed: asyncio.Eve
     if fault.kind is FaultKind.EXCEPTION_FRAME:
         raise fault.exception()
     if fault.kind is FaultKind.CORRUPT_CRC:
-        raise ConnectionError("a frame's checksum is wrong, by request of the fault plan")
+        raise ConnectionError("a frame's checksum is wrong (injected fault)")
     raise ConnectionResetError(_CUT)

@@ -57,6 +57,6 @@ def memory_full(held_bytes: int, cap_bytes: int) -> ServiceError:
     """Ours alone: the service has disks. Named so that nobody takes it for a service limit."""
     return ServiceError(
         "LocalKinesisMemoryFull",
-        f"The local Kinesis holds {held_bytes} bytes of records and may hold {cap_bytes}: "
+        f"The local Kinesis holds {held_bytes} bytes of records, and the limit is {cap_bytes}: "
         "shorten the retention, delete a stream, or raise the memory cap.",
     )

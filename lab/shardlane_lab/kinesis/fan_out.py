@@ -137,8 +137,8 @@ def _admit(call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAcce
     if wait_s is not None and now_ms - access.subscribed_ms < wait_s * 1000:
         raise errors.in_use(
             f"Another active subscription exists for this consumer: {consumer.arn}, shard "
-            f"{shard.shard_id}: it was made {int(now_ms - access.subscribed_ms)} ms ago and can "
-            f"be taken over {wait_s:g} s after it was made."
+            f"{shard.shard_id}: it started {int(now_ms - access.subscribed_ms)} ms ago and can "
+            f"be taken over after {wait_s:g} s."
         )
     if not allowed:
         raise errors.limit_exceeded(

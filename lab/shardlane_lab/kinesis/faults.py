@@ -125,12 +125,12 @@ class Fault:
         places = _PLACES.get(self.kind, (self.operation,))
         if self.operation not in places:
             raise ValueError(
-                f"{self.kind.value} happens at {' and '.join(places)} only, not at {self.operation}"
+                f"{self.kind.value} applies only to {' and '.join(places)}, got {self.operation}"
             )
 
     def exception(self) -> ServiceError:
         """What an exception event says."""
-        return ServiceError(self.code, "By request of the fault plan.")
+        return ServiceError(self.code, "Injected fault.")
 
     def matches(self, site: Site) -> bool:
         return (

@@ -244,7 +244,7 @@ class _Http1(_Connection):
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
-            self._refuse(400, "This server speaks HTTP/1.1 and, with prior knowledge, HTTP/2.")
+            self._refuse(400, "Upgrade is not supported. Use HTTP/1.1 or prior-knowledge HTTP/2.")
         except httptools.HttpParserError as error:
             self._refuse(400, f"Malformed HTTP request: {error}.")
 
@@ -285,7 +285,7 @@ class _Http1(_Connection):
         if len(self._body) + len(body) <= BODY_BYTES:
             self._body += body
         elif not self._refused:
-            self._refuse(413, f"A request body may have {BODY_BYTES} bytes.")
+            self._refuse(413, f"The request body must be at most {BODY_BYTES} bytes.")
 
     def on_message_complete(self) -> None:
         if not self._refused:

@@ -125,7 +125,7 @@ class Kinesis:
         ``StoredRecord``s."""
         function = None if operation == SUBSCRIBE else _function(operation)
         if function is None:
-            raise errors.unknown_operation(f"The local Kinesis does not have {operation!r}.")
+            raise errors.unknown_operation(f"The local Kinesis does not support {operation!r}.")
         self.account.admit(operation, now_ms)
         values = checked(operation, request)
         self._maybe_fail(operation, values)
@@ -174,11 +174,11 @@ class Kinesis:
         if fault is None:
             return
         if fault.kind is FaultKind.INTERNAL_ERROR:
-            raise errors.internal_failure("Internal failure, by request of the fault plan.")
+            raise errors.internal_failure("Internal failure (injected fault).")
         refusal = (
             errors.throughput_exceeded if operation == "GetShardIterator" else errors.limit_exceeded
         )
-        raise refusal("Rate exceeded, by request of the fault plan.")
+        raise refusal("Rate exceeded (injected fault).")
 
 
 def shown(answer: Mapping[str, Any]) -> dict[str, Any]:

@@ -263,7 +263,7 @@ def _place(call: Call, iterator: ShardIterator) -> tuple[Stream, Shard]:
     if stream.gone or not stream.usable:
         raise call.account.no_stream(stream.name)
     if call.request.get("StreamARN", stream.arn) != stream.arn:
-        raise errors.invalid_argument("The ShardIterator is not of the stream of StreamARN.")
+        raise errors.invalid_argument("The ShardIterator does not match StreamARN.")
     return stream, stream.shards[iterator.shard]
 
 

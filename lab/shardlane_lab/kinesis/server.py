@@ -94,7 +94,7 @@ def _tagged(value: Any) -> Any:
 def _from_cbor(body: bytes) -> object:
     def seconds(value: Any, _immutable: bool) -> float:
         if isinstance(value, bool) or not isinstance(value, (int, float)):
-            raise ValueError("a time-stamp is not a number")
+            raise ValueError("a timestamp is not a number")
         return value / 1000.0
 
     try:
@@ -378,7 +378,7 @@ def _administer(model: Kinesis, request: Request, reply: Reply) -> None:
         except ValueError as error:  # JSONDecodeError is one
             status, said = 400, {"message": str(error)}
     elif request.path != HEALTH_PATH:
-        status, said = 404, {"message": f"There are only {HEALTH_PATH} and {FAULTS_PATH} here."}
+        status, said = 404, {"message": f"The path must be {HEALTH_PATH} or {FAULTS_PATH}."}
     body = orjson.dumps(said, option=orjson.OPT_INDENT_2 | orjson.OPT_APPEND_NEWLINE)
     reply.send(status, {"content-type": "application/json"}, body)
 

@@ -369,12 +369,12 @@ def checked_tags(call: Call, present: dict[str, str], added: dict[str, str]) -> 
             raise errors.invalid_argument(f"Tag keys starting with aws: are reserved: {key}.")
         if not _TAG.fullmatch(key) or not _TAG.fullmatch(value):
             raise errors.invalid_argument(
-                f"The tag {key!r}: {value!r} contains invalid characters. Valid are Unicode "
+                f"The tag {key!r}: {value!r} contains invalid characters. Use only Unicode "
                 f"letters, digits, white space and _ . / = + - % @"
             )
     if limit is not None and len(tags) > limit:
         raise errors.invalid_argument(
-            f"Failed to add tags: the resource would have {len(tags)} tags and may have {limit}."
+            f"Failed to add tags: a resource can have at most {limit} tags, got {len(tags)}."
         )
     return tags
 

@@ -120,8 +120,8 @@ def test_without_filters_everything_is_kept() -> None:
         ('{"data": {"a": "b"}}', "a must be a list of rules"),
         ('{"data": {"a": []}}', "a must be a list of rules"),
         ('{"data": {"a": [{"regex": "x"}]}}', "the rule {'regex': 'x'} is not supported"),
-        ('{"data": {"a": [{"numeric": [">"]}]}}', "numeric takes pairs of operator and number"),
-        ('{"data": {"a": [{"numeric": ["!", 1]}]}}', "numeric takes pairs of operator and number"),
+        ('{"data": {"a": [{"numeric": [">"]}]}}', "numeric requires operator-number pairs"),
+        ('{"data": {"a": [{"numeric": ["!", 1]}]}}', "numeric requires operator-number pairs"),
         ('{"data": {"$or": [{"a": "b"}]}}', "a must be a list of rules"),
     ],
 )

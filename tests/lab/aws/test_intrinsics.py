@@ -66,7 +66,7 @@ def test_a_value_is_resolved(value: Any, expected: Any) -> None:
     [
         ({"Ref": "Bare"}, "the parameter 'Bare' has no default"),
         ({"Fn::GetAtt": ["Q", "Nothing"]}, "S/Q (AWS::SQS::Queue): Fn::GetAtt of 'Nothing'"),
-        ({"Fn::Select": [3, ["a"]]}, "Fn::Select of 3 in a list of 1"),
+        ({"Fn::Select": [3, ["a"]]}, "index must be below 1, got 3"),
         ({"Fn::If": ["Unknown", 1, 2]}, "the condition 'Unknown' is not defined"),
         ({"Fn::Transform": {}}, "Fn::Transform is not supported"),
     ],

@@ -116,7 +116,9 @@ def test_no_acknowledged_write_is_lost_to_another_clients_cancelled_transaction(
 
 def test_a_service_that_is_not_here_is_refused_by_name(local_aws: LocalAws) -> None:
     """moto has a Kinesis of its own, without limits: nobody shall end up there unawares."""
-    with pytest.raises(ClientError, match="'kinesis' is not served here; served are CloudWatch,"):
+    with pytest.raises(
+        ClientError, match="'kinesis' is not available locally; use one of CloudWatch,"
+    ):
         local_aws.client("kinesis").list_streams()
 
 

@@ -71,7 +71,7 @@ def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
         ),
         (
             {"StartingPosition": "LATEST", "ProvisionedPollerConfig": {}},
-            "ProvisionedPollerConfig: not a parameter of a mapping on Kinesis",
+            "ProvisionedPollerConfig: not supported for a Kinesis mapping",
         ),
         (
             {

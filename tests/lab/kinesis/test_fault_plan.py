@@ -82,11 +82,11 @@ def test_a_json_file_is_a_plan_and_a_plan_shows_itself_so(tmp_path: Path) -> Non
         ),
         (
             {"fault": [{"kind": "silence", "operation": "GetRecords"}]},
-            "silence happens at SubscribeToShard only, not at GetRecords",
+            "silence applies only to SubscribeToShard, got GetRecords",
         ),
         (
             {"fault": [{"kind": "clock-skew", "operation": "GetRecords"}]},
-            "clock-skew happens at PutRecord and PutRecords only",
+            "clock-skew applies only to PutRecord and PutRecords",
         ),
     ],
 )

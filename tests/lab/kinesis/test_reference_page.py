@@ -60,7 +60,7 @@ def test_every_fault_is_there_with_the_operations_at_which_it_happens() -> None:
             continue
         for operation in places.split(", "):
             Fault(kind=FaultKind(name), operation=operation)
-        with pytest.raises(ValueError, match=f"{name} happens at"):
+        with pytest.raises(ValueError, match=f"{name} applies only to"):
             Fault(kind=FaultKind(name), operation="ListStreams")
 
 

@@ -220,7 +220,7 @@ def test_a_full_memory_says_so_and_trimmed_records_make_room(make_service: MakeS
     service = make_service(limits=Limits(memory_bytes=10_000))
     create(service)
     put(service, data=b"x" * 9_000)
-    with pytest.raises(Refused, match=r"LocalKinesisMemoryFull.*may hold 10000"):
+    with pytest.raises(Refused, match=r"LocalKinesisMemoryFull.*the limit is 10000"):
         put(service, data=b"x" * 2_000)
     service.advance(24 * 3600 + 1)
     put(service, data=b"x" * 2_000)
