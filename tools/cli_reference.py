@@ -40,10 +40,19 @@ def _subcommands(
 
 
 def _section(command: argparse.ArgumentParser, summary: str) -> Iterator[str]:
-    formatter = argparse.HelpFormatter(command.prog)
     yield f"### {command.prog}\n\n{_sentence(command.description or summary)}\n"
     yield "| Argument | Description |\n|---|---|"
-    for action in command._actions:
+    for group in command._action_groups:
+        rows = list(_rows(command, group._group_actions))
+        if rows and group.title and group not in (command._positionals, command._optionals):
+            description = _sentence(group.description) if group.description else ""
+            yield f"| **{_sentence(group.title).removesuffix('.')}** | {description} |"
+        yield from rows
+
+
+def _rows(command: argparse.ArgumentParser, actions: list[argparse.Action]) -> Iterator[str]:
+    formatter = command._get_formatter()  # appends the defaults, as in --help
+    for action in actions:
         if action.dest == "help" or action.help == argparse.SUPPRESS:
             continue
         if not action.help:
@@ -51,8 +60,9 @@ def _section(command: argparse.ArgumentParser, summary: str) -> Iterator[str]:
         value = formatter._format_args(action, action.dest.upper()) if action.nargs != 0 else ""
         usage = f"{', '.join(action.option_strings)} {value}".strip()
         required = " Required." if action.required and action.nargs not in ("?", "*") else ""
-        cells = (f"`{usage}`", _sentence(formatter._expand_help(action)) + required)
-        yield "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+        # GitHub and MkDocs disagree on how to escape a pipe inside code in a table.
+        usage = usage.replace("|", "` or `")
+        yield f"| `{usage}` | {_sentence(formatter._expand_help(action))}{required} |"
 
 
 def _sentence(text: str) -> str:

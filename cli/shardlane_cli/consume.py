@@ -136,7 +136,9 @@ def _add_processing_arguments(parser: argparse.ArgumentParser) -> None:
         help="action after the last attempt: block the key and keep retrying (stop), move the "
         "key's records to the parking table (park, recommended), or discard the record (drop)",
     )
-    add("--attempts", type=int, default=3, metavar="N", help="attempts per record")
+    add(
+        "--attempts", type=int, default=3, metavar="N", help="maximum number of attempts per record"
+    )
     add(
         "--parking-table",
         metavar="TABLE",

@@ -24,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Check Kinesis event source mappings for settings that can block a shard or lose records. "
         "Each finding explains the risk and the fix. Exits with 1 if there are findings that the "
-        "template does not acknowledge."
+        "template does not acknowledge. Warnings do not affect the exit code."
     )
     add = parser.add_argument
     add(

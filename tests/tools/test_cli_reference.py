@@ -10,3 +10,9 @@ def test_deprecated_commands_and_flags_are_not_listed():
     assert "### shardlane redrive" in text
     assert "--processes" not in text
     assert "--parking-bucket" not in text
+
+
+def test_defaults_and_option_groups_are_listed():
+    text = page()
+    assert "(default: polling)" in text
+    assert "**Options for `--sweep`**" in text
