@@ -2,7 +2,9 @@
 
 import json
 
+import boto3
 import pytest
+from botocore.stub import Stubber
 
 from shardlane_cli.main import main
 
@@ -226,3 +228,16 @@ def test_a_warning_fails_only_a_strict_check(rule, cause, lint):
 )
 def test_an_alarm_that_can_receive_data_passes(change, lint):
     assert lint({"A": resource("CloudWatch::Alarm", **AGE | change)}, "--strict") == (0, [], "")
+
+
+def test_deployed_alarms_are_checked_if_the_role_allows_it(credentials, monkeypatch, capsys):
+    cloudwatch = boto3.client("cloudwatch")
+    monkeypatch.setattr("shardlane_cli.aws.Clients.__call__", lambda *_: cloudwatch)
+    monkeypatch.setattr("shardlane_cli.inspected.mappings_of", lambda *_: [])
+    with Stubber(cloudwatch) as stub:
+        stub.add_response("describe_alarms", {"MetricAlarms": [{"AlarmName": "late", **AGE}]})
+        stub.add_client_error("describe_alarms", "AccessDenied")
+        assert [main(["lint", "--stream", "orders", "--strict"]) for _ in range(2)] == [1, 0]
+    output = capsys.readouterr().out
+    assert "late: the metric AWS/Lambda IteratorAge has no dimensions" in output
+    assert "note: alarms not checked" in output

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from botocore.client import BaseClient
 
 from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases import RENEWAL, Done, Lease, LeaseTable, Refused, Unknown
@@ -203,3 +204,18 @@ def test_authorities_that_are_not_there(direct: bool) -> None:
         await store.close()
 
     asyncio.run(main())
+
+
+@ways
+def test_a_tracer_sees_lease_writes_only_without_direct(direct, monkeypatch):
+    traced, call = [], BaseClient._make_api_call  # the method that the X-Ray SDK patches
+
+    def trace(client, operation, request):
+        traced.append(operation)
+        return call(client, operation, request)
+
+    monkeypatch.setattr(BaseClient, "_make_api_call", trace)
+    monkeypatch.setitem(OPTIONS, "direct", direct)
+    response = said({"Attributes": row("shard-1", 5, ME)})
+    assert isinstance(asked(lambda peer, _: peer.send(response), renewed, True), Done)
+    assert ("UpdateItem" in traced) is not direct
