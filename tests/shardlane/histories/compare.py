@@ -18,7 +18,7 @@ from tests.shardlane.histories.world import Played, play
 PAGE = Path(__file__).parents[3] / "docs/benchmarks/failure-handling.md"
 SEEDS = 300
 COMMAND = f"python -m tests.shardlane.histories.compare --seeds {SEEDS}"
-HEADINGS = ("", "records", "handled", "given up", "inversions", "duplicates", "other keys wait")
+HEADINGS = ("", "records", "handled", "discarded", "out of order", "duplicates", "other keys wait")
 _TABLE = re.compile(r"(?<=<!-- table -->\n).*?(?=<!-- end of table -->)", re.DOTALL)
 
 

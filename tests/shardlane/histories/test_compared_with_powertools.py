@@ -37,7 +37,7 @@ def cell(line: tuple[str, ...], heading: str) -> float:
 
 def test_the_oracle_sees_powertools_inversions(rows: dict[str, tuple[str, ...]]) -> None:
     theirs = rows[CONTESTANTS[-1].name]
-    assert cell(theirs, "inversions") > 20
+    assert cell(theirs, "out of order") > 20
     breaches = [each for seed in range(5) for each in CONTESTANTS[-1].play(drawn(seed)).breaches]
     assert any("starts before" in breach for breach in breaches)
     assert any("ran although" in breach for breach in breaches)
@@ -46,7 +46,7 @@ def test_the_oracle_sees_powertools_inversions(rows: dict[str, tuple[str, ...]])
 def test_ours_has_none_and_fewer_duplicates(rows: dict[str, tuple[str, ...]]) -> None:
     *ours, theirs = (rows[each.name] for each in CONTESTANTS)
     for line in ours:
-        assert cell(line, "inversions") == 0
+        assert cell(line, "out of order") == 0
         assert cell(line, "duplicates") < cell(theirs, "duplicates")
 
 
