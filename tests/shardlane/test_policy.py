@@ -176,6 +176,13 @@ def test_a_signals_reason_fits_into_a_lot_whatever_was_passed(
     parked for ever."""
     judge = Policies(FailurePolicy.stop()).judge
     long = judge(signal("x" * 500_000), 1, 0.5).reason
-    assert len(long) <= MAX_REASON_CHARACTERS + len("not parked because there is no lot: ")
+    assert len(long) <= MAX_REASON_CHARACTERS + len("not parked because there is no parking lot: ")
     odd: Any = ValueError("no\nsuch order")
     assert judge(signal(odd), 1, 0.5).reason.endswith("no such order")
+
+
+def test_the_parking_policy_from_the_environment_can_be_extended():
+    environ = {"FAILURE_POLICY": "park", "PARKING_TABLE": "t", "PARKING_CONSUMER": "billing"}
+    policies = Policies({**failure_policy(environ), KeyError: FailurePolicy.drop()})
+    assert policies.of(KeyError()).action is Action.DROP
+    assert policies.of(ConnectionError()).action is Action.PARK

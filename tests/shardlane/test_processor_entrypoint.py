@@ -307,3 +307,10 @@ def test_a_key_is_held_until_its_earlier_records_are_written(reports):
     function(event_from([("a", 1), ("a", 0), ("b", 0)]), Context())
     assert holders == ["a"]
     assert any(key.holder for key in app.store.keys("orders")) == reports
+
+
+def test_parts_that_equal_the_records_of_their_aggregate_in_number_are_still_parts():
+    aggregate = packed([("x", b'[["a", 1], ["a", 2]]'), ("x", b"[]")])
+    billing = Billing(lambda event: split(deaggregate(event))).park([("outer", aggregate)])
+    billing.redrive()
+    assert (billing.written, billing.app.parked()) == ([1, 2], {})

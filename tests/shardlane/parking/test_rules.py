@@ -128,7 +128,7 @@ def test_time_never_pays_for_dropping():
     assert reported(billing.invoke(batch(names(50), first=100))) == 100
 
 
-def test_a_redrive_drops_no_more_than_a_batch():
+def test_one_redrive_drops_a_limited_number_of_records():
     billing = with_policy(
         lambda lot: {RuntimeError: FailurePolicy.drop(), Exception: FailurePolicy.park(lot)},
         broken,

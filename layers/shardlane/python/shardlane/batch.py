@@ -48,8 +48,9 @@ RELEASE_TIMEOUT_S = 10.0
 class _Attempts:
     """The failed attempts of one record. Defining a dataclass would slow down the cold start."""
 
-    def __init__(self, first_error: Exception) -> None:
+    def __init__(self, first_error: Exception, started_s: float) -> None:
         self.first_error = first_error
+        self.started_s = started_s
         self.count = 0
         self.spent_s = 0.0
 
@@ -107,6 +108,9 @@ class Batch:
         self._groups: dict[int, list[int]] = {}
         self._attempts: dict[int, _Attempts] = {}
         self._key_errors: dict[int, Exception] = {}
+        self._probes: set[int] = set()
+        """Positions that were started early, to earn the credit for an earlier failure."""
+        self._wants_probe = False
         self._first_failures: list[Failure] = []
         self._failed = self._dropped = self._parked = self._retries = 0
         self._too_many_fail = False
@@ -185,7 +189,7 @@ class Batch:
         if self.schedule.begun and not self._may_start(now_s):
             self.schedule.stop()
         self.schedule.wake(now_s)
-        position = self.schedule.take()
+        position = self._take_probe() if self._wants_probe else self.schedule.take()
         if position is not None:
             self._running[position] = now_s
             if self._bulk is not None and self._can_join(position):
@@ -250,7 +254,7 @@ class Batch:
         elif self._policies.is_outage(error):
             self._fail_group(group, error, ran_s)
         else:
-            self._split(group)
+            self._split(group, error, ran_s)
 
     # --- after the last call --------------------------------------------------------------------
 
@@ -288,7 +292,7 @@ class Batch:
             unsettled_positions=tuple(unsettled),
             failed=self._failed,
             retries=self._retries,
-            first_failures=tuple(self._first_failures),
+            first_failures=tuple(sorted(self._first_failures, key=_stream_order)),
             blocked=self._blocked,
             too_many_fail=self._too_many_fail,
             parked_keys=self.settlement.parked_count if knows_parked else None,
@@ -305,8 +309,24 @@ class Batch:
     def _may_start(self, now_s: float) -> bool:
         return now_s < self.deadline.stop_s
 
+    def _take_probe(self) -> int | None:
+        """Choose at random, so that the next delivery tries another record, and from the second
+        half, because failures come in bursts."""
+        self._wants_probe = False
+        if not (untried := self._untried()):
+            return self.schedule.take()
+        position = untried[-1 - int(self._draw() * len(untried) / 2)]
+        self._probes.add(position)
+        return self.schedule.take_early(position)
+
+    def _untried(self) -> list[int]:
+        startable = self.schedule.startable()
+        return [each for each in startable if not (each in self.errors or self.is_parked(each))]
+
     def _can_join(self, position: int) -> bool:
         """Whether the record can share a bulk call with others."""
+        if position in self._probes:
+            return False
         alone = self._bulk is None or self._bulk.limit(position) == 1 or self.counts_attempts
         return not (alone or position in self._key_errors or self.is_parked(position))
 
@@ -329,12 +349,15 @@ class Batch:
         record = self.records.record(position)
         if self._source is None:
             return record
-        return self._source.to_park(record, len(self.records.positions[record.sequence_number]))
+        return self._source.to_park(record, self.records)
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
         to write. Only ``entrypoint`` knows when the function returns."""
-        if self._source is None or self._first_positions[self.records.keys[position]] == position:
+        if self._source is None:
+            return 0.0
+        is_first = self._first_positions[self.records.keys[position]] == position
+        if is_first and not self._source.is_partly_processed:
             return 0.0
         left_s = self.deadline.answer_s - self.clock.monotonic_s()
         return DEFAULT_HOLD_MS if isinf(left_s) else max(1.0, left_s * 1000)
@@ -382,7 +405,7 @@ class Batch:
                 self.schedule.disband(group)
             self.schedule.settle(group[0])
 
-    def _split(self, group: list[int]) -> None:
+    def _split(self, group: list[int], error: Exception, ran_s: float) -> None:
         assert self._bulk is not None
         with self.lock:
             self._bulk.halve(group)
@@ -399,10 +422,29 @@ class Batch:
         if action is not Action.PARK:
             last = last and self.clock.monotonic_s() + ran_s >= self.deadline.stop_s
         verdict = self._judge(position, error, last=last)
+        if verdict.action is Action.RETRY and action is not Action.STOP:
+            # The same applies if the delays between attempts exceed an invocation.
+            end_s = self.clock.monotonic_s() + verdict.wait_ms / 1000 + ran_s
+            had_s = self.deadline.leave_s - attempts.started_s
+            if end_s >= self.deadline.stop_s and had_s >= FAIR_SHARE * self.deadline.budget_s:
+                verdict = self._judge(position, error, last=True)
         with self.lock:
             self.continues_during_backoff = action is not Action.STOP
-            if not self.closed:
-                self._carry_out(position, verdict)
+            if self.closed:
+                return
+            if verdict.too_many_fail and self._can_probe(verdict, ran_s):
+                self._wants_probe, verdict = True, Verdict(Action.RETRY, verdict.reason)
+            self._carry_out(position, verdict)
+
+    def _can_probe(self, refusal: Verdict, ran_s: float) -> bool:
+        """Whether to run a later record before stopping for lack of credit. Otherwise a burst of
+        failures would block the healthy records that prove it is not an outage."""
+        return (
+            self._credit.is_short(outage=refusal.outage)
+            and self._probes.isdisjoint(self.errors)
+            and self._may_start(self.clock.monotonic_s() + 2 * ran_s)
+            and bool(self._untried())
+        )
 
     def _fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
         """Retry a bulk call after an outage, then stop: none of its records is known to be bad."""
@@ -435,7 +477,8 @@ class Batch:
     def _count_attempt(self, position: int, error: Exception, ran_s: float) -> _Attempts:
         with self.lock:
             self.errors[position] = error
-            attempts = self._attempts.setdefault(position, _Attempts(error))
+            first = _Attempts(error, self.clock.monotonic_s() - ran_s)
+            attempts = self._attempts.setdefault(position, first)
             attempts.count += 1
             attempts.spent_s += ran_s
         return attempts
@@ -482,6 +525,10 @@ class Batch:
             trace = self._policies.traceback(self.errors[position], attempts.first_error)
             failure = failure._replace(attempts=attempts.count, traceback=trace)
         self._first_failures.append(failure)
+
+
+def _stream_order(failure: Failure) -> tuple[int, int]:
+    return int(failure.record.sequence_number), failure.record.sub_sequence_number
 
 
 def _cannot_park(error: ParkingError) -> Verdict:

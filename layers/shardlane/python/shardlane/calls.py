@@ -16,38 +16,31 @@ from shardlane.record import Record
 Handler = Callable[..., Any]
 """A synchronous or async function that takes a record and, optionally, ``lambda_context``."""
 Call = Callable[[Any], Any]
-Results = list[tuple[Record, Any]]
 
 _VALUES = frozenset((bool, bytes, dict, float, int, list, str, tuple))
 """Common result types, which need no further inspection."""
 
 
-def attempt(call: Call, record: Record, results: Results | None = None) -> Exception | None:
-    """Call a synchronous handler. Return its error, or None and add its result to ``results``."""
+def attempt(call: Call, record: Record) -> Exception | None:
+    """Call a synchronous handler and return its error, if any."""
     try:
         # Read first: a handler that never looks at its data must not settle garbage.
         _ = record.data
         result = call(record)
         if result is not None:
             finished(result)
-            if results is not None:
-                results.append((record, result))
     except BaseException as error:
         return failure(error)
     return None
 
 
-async def attempt_async(
-    call: Call, record: Record, results: Results | None = None
-) -> Exception | None:
+async def attempt_async(call: Call, record: Record) -> Exception | None:
     """The same with an async handler."""
     try:
         _ = record.data
         result = await call(record)
         if result is not None:
             finished(result)
-            if results is not None:
-                results.append((record, result))
     except BaseException as error:
         return failure(error)
     return None
@@ -82,7 +75,7 @@ def failure(error: BaseException) -> Exception:
     if task is not None and task.cancelling():
         raise error
     # It awaited a task of its own that was cancelled.
-    return RuntimeError("the handler was cancelled, but not from outside")
+    return RuntimeError("the handler raised CancelledError")
 
 
 def _from_signal(error: SystemExit) -> bool:

@@ -56,6 +56,11 @@ class Credit:
             self._prepaid.pop(record_id, None)
             _remember(self._retrying, record_id)
 
+    def is_short(self, *, outage: bool) -> bool:
+        """Return whether another success is needed to pay for such a failure."""
+        with self._lock:
+            return self._earned < (SUCCESS if outage else BAD_RECORD_COST)
+
     def spend(self, record_id: Hashable, *, outage: bool, reversible: bool) -> bool:
         """Pay for parking a key (``reversible``) or dropping a record, if the credit suffices."""
         cost = SUCCESS if outage else BAD_RECORD_COST

@@ -6,19 +6,22 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from shardlane.errors import SettingsError
-from shardlane.policy import FailurePolicy
+from shardlane.policy import FailurePolicy, OnFailure
 from shardlane.validation import check_choice
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
 
 
-def failure_policy(environ: Mapping[str, str]) -> FailurePolicy:
+def failure_policy(environ: Mapping[str, str]) -> OnFailure:
     """Build the failure policy from the variables that the ``KeyedConsumer`` construct sets.
 
     Args:
         environ: The environment. ``FAILURE_POLICY`` must be ``stop``, ``park`` or ``drop``.
             ``park`` also requires ``PARKING_TABLE`` and ``PARKING_CONSUMER``.
+
+    Returns:
+        A value for ``on_failure``. For ``park``, it is ``{Exception: FailurePolicy.park(lot)}``.
 
     Raises:
         SettingsError: A variable is missing or invalid.
@@ -37,7 +40,7 @@ def failure_policy(environ: Mapping[str, str]) -> FailurePolicy:
     if lot is None:
         missing = [name for name in ("PARKING_TABLE", "PARKING_CONSUMER") if not environ.get(name)]
         raise SettingsError(f"{' and '.join(missing)} must be set when FAILURE_POLICY is 'park'")
-    return FailurePolicy.park(lot)
+    return {Exception: FailurePolicy.park(lot)}
 
 
 def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:

@@ -63,6 +63,8 @@ class EventRecords:
         self.sequence_numbers: list[str] = []
         self.entries: list[RawRecord] = []
         self.created: dict[int, Record] = {}
+        self.renumbered: set[str] = set()
+        """The sequence numbers whose parts did not have distinct sub-sequence numbers."""
         keys, numbers, kept = self.keys, self.sequence_numbers, self.entries
         for index, entry in enumerate(entries):
             try:
@@ -140,6 +142,7 @@ class EventRecords:
                 continue
             if len({self.record(each).sub_sequence_number for each in positions}) == len(distinct):
                 continue
+            self.renumbered.add(self.sequence_numbers[positions[0]])
             for number, position in enumerate(positions):
                 record = self.record(position).with_sub_sequence_number(number)
                 self.created[position], self.keys[position] = record, record.order_key

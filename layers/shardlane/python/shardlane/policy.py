@@ -9,7 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardlane.backoff import Backoff as Backoff
-from shardlane.errors import SettingsError
+from shardlane.errors import BadRecord, SettingsError
 from shardlane.outage import Outage, OutagePredicate, is_outage
 from shardlane.tracebacks import (
     MAX_REASON_CHARACTERS,
@@ -179,18 +179,14 @@ class FailurePolicy:
         """Log, count and discard the record.
 
         During an outage the record stays unsettled instead, unless ``on_failure`` assigns this
-        policy to ``Outage`` or to a more specific exception class than ``Exception``.
+        policy to ``Outage`` or to a more specific exception class than ``Exception``. The same
+        applies after 100 to 500 failures without a success, except for ``BadRecord``.
         """
         return cls(Action.DROP, attempts, backoff, is_outage=is_outage)
 
 
 OnFailure = FailurePolicy | Mapping[type[Exception], FailurePolicy]
 """One policy, or a policy per exception class with ``Exception`` as the default."""
-
-
-def park_unless_outage(lot: ParkingLot, attempts: int = 3) -> OnFailure:
-    """Return policies that park bad records and pause the whole shard during an outage."""
-    return {Outage: FailurePolicy.stop(attempts), Exception: FailurePolicy.park(lot, attempts)}
 
 
 class Policies:
@@ -216,7 +212,13 @@ class Policies:
 
     def of(self, error: Exception) -> FailurePolicy:
         """Return the policy that applies to ``error``."""
-        return self._lookup(error, self.is_outage(error))
+        return self._by_class[self._nearest(error, self.is_outage(error))]
+
+    def is_expected(self, error: Exception) -> bool:
+        """Return whether a long run of this error is no sign of a broken handler, because the
+        record is at fault or ``on_failure`` has an entry for the error."""
+        nearest = self._nearest(error, self.is_outage(error))
+        return isinstance(error, Drop | BadRecord) or nearest is not Exception
 
     def judge(
         self,
@@ -237,10 +239,10 @@ class Policies:
             if isinstance(error, Drop):
                 return Verdict(Action.DROP, reason)
             if self.lot is None:
-                return Verdict(Action.STOP, f"not parked because there is no lot: {reason}")
+                return Verdict(Action.STOP, f"not parked because there is no parking lot: {reason}")
             return Verdict(Action.PARK, reason)
         outage = self.is_outage(error)
-        policy, reason = self._lookup(error, outage), self.reason(error, first)
+        policy, reason = self._by_class[self._nearest(error, outage)], self.reason(error, first)
         if failures < policy.attempts and not last:
             wait_ms = policy.backoff.wait_ms(failures, draw)
             return Verdict(Action.RETRY, reason, wait_ms, outage=outage)
@@ -267,11 +269,11 @@ class Policies:
         suffix = f" (first attempt: {one_line(self.reason(first), MAX_REASON_CHARACTERS // 2)})"
         return one_line(reason, MAX_REASON_CHARACTERS - len(suffix)) + suffix
 
-    def _lookup(self, error: Exception, outage: bool) -> FailurePolicy:
+    def _nearest(self, error: Exception, outage: bool) -> type[Exception]:
         nearest = next(each for each in type(error).__mro__ if each in self._by_class)
         if nearest is Exception and outage and Outage in self._by_class:
-            nearest = Outage
-        return self._by_class[nearest]
+            return Outage
+        return nearest
 
     def _guarded(self, predicate: OutagePredicate) -> OutagePredicate:
         """Wrap a predicate so that the built-in rules apply when it raises."""

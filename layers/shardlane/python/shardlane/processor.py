@@ -70,7 +70,8 @@ class _FunctionCall(NamedTuple):
     source: SourceEvent
     context: Any
     replay: Replay | None
-    batches: list[Batch]
+    batches: dict[Batch, float]
+    """Each batch that was processed, with its duration in seconds."""
 
 
 def _per_thread(name: str) -> Any:
@@ -204,7 +205,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
         @wraps(function)
         def lambda_handler(event: Any, context: Any = None, *args: Any, **kwargs: Any) -> Any:
-            batches: list[Batch] = []
+            batches: dict[Batch, float] = {}
 
             def call(event: Any, replay: Replay | None = None) -> Any:
                 shared = _FunctionCall(SourceEvent(event), context, replay, batches)
@@ -216,12 +217,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
             if is_redrive(event):
                 return self._replay(self._open_redrive(event["Records"], context), call)
+            started_s = self._runner.clock.monotonic_s()
             response = call(event)
+            own_s = self._runner.clock.monotonic_s() - started_s - sum(batches.values())
             invocation = self._local.invocation
             if not invocation.is_overruled_by(response):
                 for batch in batches:
                     batch.release_holds()
-                    self._drain(batch, context, lambda run: self._replay(run, call))
+                    self._drain(batch, context, lambda run: self._replay(run, call), own_s)
                 self._local.invocation = invocation
             return response
 
@@ -309,7 +312,8 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         if call is None:
             self._drain(batch, context, self._process_claims)
         else:
-            call.batches.append(batch)
+            call.batches[batch] = clock.monotonic_s() - batch.deadline.start_s
+            call.source.is_partly_processed = True
 
     # --- records from the parking lot -----------------------------------------------------------
 
@@ -347,10 +351,18 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             run.commit(batch.attempted())
         return run.close()
 
-    def _drain(self, batch: Batch, context: Any, redrive: Callable[[Redrive], object]) -> None:
-        """Redrive busy keys after their batch, so that they drain faster than they fill."""
+    def _drain(
+        self, batch: Batch, context: Any, redrive: Callable[[Redrive], object], own_s: float = 0.0
+    ) -> None:
+        """Redrive busy keys after their batch, so that they drain faster than they fill.
+
+        ``own_s`` is the time that the function takes outside the processor. It must fit into the
+        second half of the remaining time, because a timeout would repeat the settled batch.
+        """
         quotas = batch.settlement.drain_quotas()
         if not quotas or batch.schedule.unsettled():
+            return
+        if batch.clock.monotonic_s() + 2 * own_s >= batch.deadline.stop_s:
             return
         from shardlane.parking.invocation import open_drain
 

@@ -8,7 +8,8 @@ from typing import Any
 from shardlane.batch import Batch
 from shardlane.errors import HandlerTimeout
 from shardlane.event import EventRecords
-from shardlane.policy import Action, Drop, Park, Policies, Verdict
+from shardlane.parking.hold import BulkCallFailed
+from shardlane.policy import Action, Drop, Policies, Verdict
 from shardlane.record import Record
 
 
@@ -63,6 +64,12 @@ class RedriveBatch(Batch):
                 self._note_failure(position, Verdict(Action.PARK, reason))
                 self.schedule.abandon(position)
 
+    def _split(self, group: list[int], error: Exception, ran_s: float) -> None:
+        if self._may_start(self.clock.monotonic_s()):
+            super()._split(group, error, ran_s)
+        else:  # without a result, every run would start with the same calls
+            self._fail_group(group, error, ran_s)
+
     def _fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
         """Keep every key of the call parked. The next redrive tries these records separately."""
         assert self._bulk is not None
@@ -80,7 +87,3 @@ class RedriveBatch(Batch):
             self._fail_group(group, error, ran_s)
         else:
             self._fail(group[0], error, ran_s)
-
-
-class BulkCallFailed(Park):
-    """A bulk call failed as a whole. As a ``Park``, it cannot make a policy drop a record."""

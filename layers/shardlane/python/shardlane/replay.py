@@ -13,16 +13,13 @@ from copy import deepcopy
 from typing import Any
 
 from shardlane.event import AGGREGATE_BASE64, EventRecords, marker_of
-from shardlane.policy import Drop, Park, Policies
+from shardlane.parking.hold import FunctionError
+from shardlane.policy import Drop, Policies
 from shardlane.record import OURS, Record
 from shardlane.source_event import SOURCE, data_of, with_kinesis
 
 Results = dict[int, Exception | None]
 """The error, or None for a success, by index in the claim. Records not started are absent."""
-
-
-class FunctionError(Park):
-    """The function failed outside its handler. As a ``Park``, no policy drops a record for it."""
 
 
 class Replay:
@@ -33,6 +30,9 @@ class Replay:
         self.results: Results = {}
         self.passed: set[int] = set()
         """The claimed records that the function passed on to the processor."""
+        self._skipped: set[int] = set()
+        """Passed records that were not started. A later call of the processor, which may have
+        another handler, must not settle them."""
         self._claimed = claimed
         self._id = os.urandom(8).hex()
         self._by_number: dict[str, list[int]] = defaultdict(list)
@@ -68,11 +68,15 @@ class Replay:
         for index, claimed in self._claimed.items():
             key = claimed.order_key
             if not is_settled(self.results, index) and (
-                index in self.results or index not in matches
+                index in self.results or index in self._skipped or index not in matches
             ):
                 ended.add(key)
             if key not in ended:
                 selected += [(index, each.with_order_key(key)) for each in matches.get(index, ())]
+            elif index in matches and (
+                index not in self.results or is_settled(self.results, index)
+            ):
+                self._skip(index)
         return selected
 
     def add_results(self, indexes: Sequence[int], attempted: Results) -> None:
@@ -85,7 +89,11 @@ class Replay:
             if decisive in attempted:
                 self.results[index] = attempted[decisive]
             else:
-                self.results.pop(index, None)
+                self._skip(index)
+
+    def _skip(self, index: int) -> None:
+        self.results.pop(index, None)
+        self._skipped.add(index)
 
     def _entry(self, index: int) -> dict[str, Any]:
         record = self._claimed[index]
@@ -192,6 +200,9 @@ class Delivery:
         lanes, cause = self._lanes(indexes), error.__cause__
         is_outage = isinstance(cause, Exception) and self._policies.is_outage(cause)
         if len(indexes) == 1 or is_outage or not self._may_start():
+            if len(indexes) > 1:  # an operator must not take the first record for the cause
+                error = FunctionError(f"in a call with {len(indexes)} records: {error.reason}")
+                error.__cause__ = cause
             self._results |= {lane[0]: error for lane in lanes}
             return
         middle = sum(map(len, lanes[: len(lanes) // 2])) or len(indexes) // 2

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import islice
 
 
@@ -49,6 +49,19 @@ class Schedule:
         if claimed is not None:
             self.running += 1
         return claimed
+
+    def startable(self) -> list[int]:
+        """Return the positions that could start now, ascending. Each is the next of its key."""
+        self._scan_remaining()
+        ready = (each for each in self._ready if each < self._limit and not self._settled[each])
+        return sorted(ready)
+
+    def take_early(self, position: int) -> int:
+        """Take one of the ``startable`` positions ahead of the lower ones."""
+        self._ready.remove(position)
+        heapify(self._ready)
+        self.running += 1
+        return position
 
     def gather(self, first: int, size: int, can_join: Callable[[int], bool]) -> list[int]:
         """Extend ``first``, which was taken, to at most ``size`` positions in stream order.

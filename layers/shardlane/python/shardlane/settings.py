@@ -12,4 +12,5 @@ from shardlane.policy import FailurePolicy
 def failure_policy(environ: Mapping[str, str]) -> FailurePolicy:
     """Like ``shardlane.failure_policy``, but ``FAILURE_POLICY`` defaults to ``stop``."""
     warn_deprecated("shardlane.settings.failure_policy", "shardlane.failure_policy")
-    return environment.failure_policy({"FAILURE_POLICY": "stop", **environ})
+    policy = environment.failure_policy({"FAILURE_POLICY": "stop", **environ})
+    return policy if isinstance(policy, FailurePolicy) else policy[Exception]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from shardlane.credit import Credit
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
-from shardlane.policy import Action, Drop, Policies, Verdict
+from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ DRAIN_FACTOR = 2
 """A batch redrives this many records of a flowing key for each one that it parks."""
 RECOUNT_S = 1.0
 """How long a count of the parked keys is used for ``max_parked_keys``."""
+_NO_CREDIT_TO_DROP = "no record succeeds; fix the handler, or add this error's class to on_failure"
 
 
 class KeySet(Protocol):
@@ -172,7 +173,9 @@ class Settlement:
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
                 self.credit.retrying(_record_id(record))
-        elif verdict.action is not Action.STOP and not isinstance(error, Drop):
+        elif verdict.action is Action.PARK or (
+            verdict.action is Action.DROP and not self.policies.is_expected(error)
+        ):
             verdict = self._within_limits(record, verdict)
         if verdict.action is not Action.PARK:
             return verdict
@@ -198,7 +201,7 @@ class Settlement:
             elif max_new is not None and not self._admits_new_key(record.order_key, max_new):
                 cause = f"max_new_keys={max_new} is reached"
             elif not self._pays(record, verdict):
-                cause = "too many keys are failing"
+                cause = "too many keys are failing" if parks else _NO_CREDIT_TO_DROP
             else:
                 self._table_count += parks
                 return verdict

@@ -37,14 +37,16 @@ class SourceEvent:
         except (KeyError, TypeError, AttributeError):  # the function has other triggers too
             self._entries, self._kinesis = [], []
         self._unpacked: dict[str, EventRecords] = {}
+        self.is_partly_processed = False
+        """Whether the function has already passed some of the records to the processor."""
 
     def is_readable(self, record: Record) -> bool:
         """Whether the record's data was valid base64 on delivery."""
         source = self._by_number.get(record.sequence_number)
         return source is not None and data_of(Record.from_event(source)) is not None
 
-    def to_park(self, record: Record, parts: int) -> Record:
-        """Return the form in which to park ``record``, one of ``parts`` with its sequence number.
+    def to_park(self, record: Record, passed: EventRecords) -> Record:
+        """Return the form in which to park ``record``, one of those ``passed`` to the processor.
 
         This is the original record if the two correspond one to one. Otherwise it is the part
         itself with the original attached, so a later change to how the function splits records
@@ -56,7 +58,7 @@ class SourceEvent:
             return record
         if number not in self._unpacked:
             self._unpacked[number] = EventRecords([source])
-        originals = self._unpacked[number]
+        originals, parts = self._unpacked[number], len(passed.positions[number])
         if parts == len(originals.keys) == 1:
             return originals.record(0).with_order_key(record.order_key)
         entry = record.to_event()
@@ -64,7 +66,8 @@ class SourceEvent:
             original = originals.record(sub)
             if (original.data, original.partition_key) == (data_of(record), record.partition_key):
                 return record
-            if parts == len(originals.keys) and entry["kinesis"].get("subSequenceNumber") == sub:
+            is_one_to_one = parts == len(originals.keys) and number not in passed.renumbered
+            if is_one_to_one and entry["kinesis"].get("subSequenceNumber") == sub:
                 return original.with_order_key(record.order_key)
         marker = {**marker_of(entry), "sub_sequence_number": sub, SOURCE: source["kinesis"]}
         return Record.from_event({**entry, OURS: marker}).with_order_key(record.order_key)

@@ -12,9 +12,21 @@ from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.records import Parked, inline_bytes
 from shardlane.parking.selection import move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES
+from shardlane.policy import Park
 
 PAGE_BYTES = 500_000
 """A page of large records ends with the first response of its Query."""
+
+
+class FunctionError(Park):
+    """The function failed outside its handler. As a ``Park``, no policy drops a record for it."""
+
+
+class BulkCallFailed(Park):
+    """A bulk call failed as a whole. As a ``Park``, it cannot make a policy drop a record."""
+
+
+_CALL_FAILURES = (f"{FunctionError.__name__}:", f"{BulkCallFailed.__name__}:")
 
 
 class End(Enum):
@@ -56,6 +68,8 @@ class Hold:
         self.page: list[Parked] = []
         self.is_last_page = False
         self.tried_to_lift = False
+        self.follows_call_failure = False
+        """Whether the key last failed in a call that may have contained several records."""
 
     def renew(self, until_ms: int) -> bool:
         """Extend the hold and read the key's version. Return False if the hold is gone."""
@@ -83,6 +97,8 @@ class Hold:
         second = self._lot.call(*request) if first else []
         self.page = list(takewhile(lambda each: each.place in first, second))[:limit]
         self.is_last_page = len(self.page) == len(second) and inline_bytes(second) < PAGE_BYTES
+        if self.page and self.page[0].reason.startswith(_CALL_FAILURES):
+            self.follows_call_failure = True
 
     def remove(self, count: int) -> None:
         """Delete the first ``count`` records of the page."""

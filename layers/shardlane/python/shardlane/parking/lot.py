@@ -24,6 +24,7 @@ from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import (
     MAX_LOOKUP_KEYS,
     MAX_TRANSACTION_BYTES,
+    MOST_BEHIND,
     Behind,
     First,
     MemoryParkingStore,
@@ -257,6 +258,10 @@ class OpenLot:
             return self._park_large_behind(first)
         pending = dict(enumerate(self._transaction_from(first, records[1:])))
         replays: list[int] = []
+        if len(records) >= MOST_BEHIND and records[-1].sequence_number == first.sequence_number:
+            # Lambda repeats an aggregate from its start. If it takes several invocations to park,
+            # recognizing the parked records must be faster than writing them was.
+            replays = self._remove_replays(pending)
         while pending:
             result = self._write_behind(pending)
             if result.lifted:
@@ -302,6 +307,21 @@ class OpenLot:
         if result.not_owner:
             raise LostOwnership(_LOST_LEASE)
         return result
+
+    def _remove_replays(self, pending: dict[int, Parked]) -> list[int]:
+        """Remove the records that one query finds in the lot, and return their indexes."""
+        first = pending[0]
+        start = place_of(first.sequence_number, first.sub_sequence_number)
+        page = self.call(self.store.parked, self.consumer, first.key_hash, len(pending), start)
+        stored = {each.place: each for each in page}
+        replays = [
+            index
+            for index, each in pending.items()
+            if each.place in stored and each.is_replay_of(stored[each.place])
+        ]
+        for index in replays:
+            del pending[index]
+        return replays
 
     def _unless_replay(self, parked: Parked) -> Parked | None:
         """Return the record with a free place, or None if it is in the lot already."""

@@ -314,7 +314,11 @@ class Redrive:
         return bool(hold.page)
 
     def _claim_size(self, hold: Hold) -> int:
-        return 1 if self._needs_isolation(hold) else self.page_size
+        if self._needs_isolation(hold):
+            return 1
+        if hold.follows_call_failure:  # Doubling from one gets closer to the cause in every run.
+            return min(self.page_size, max(1, hold.report.handled))
+        return self.page_size
 
     def _quota_left(self, hold: Hold) -> int:
         if self.quotas is None:
@@ -347,7 +351,9 @@ class Redrive:
             self._pause(hold)
 
     def _drops(self, parked: Parked, error: Exception) -> bool:
-        """Return whether the record's own policy drops it, with the limits of a batch."""
+        """Return whether the record's own policy drops it, within the credit of this run."""
+        if self.quotas is not None and isinstance(error, HandlerTimeout):
+            return False  # The record had only the time that a batch left over.
         verdict = self.policies.judge(error, 1, 0.0, last=True)
         if verdict.action is not Action.DROP:
             return False
