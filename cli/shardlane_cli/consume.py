@@ -99,7 +99,7 @@ def _add_reading_arguments(parser: argparse.ArgumentParser) -> None:
         "--start",
         default="latest",
         metavar="POSITION",
-        help="where to start in shards without a checkpoint: horizon, latest, "
+        help="where to start if there are no leases yet: horizon, latest, "
         "timestamp:EPOCH_MS_OR_ISO or sequence:SHARD_ID:NUMBER",
     )
     add(

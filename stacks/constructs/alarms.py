@@ -407,8 +407,8 @@ class WorkerAlarms(AlarmGroup):
         self.add(
             "stalled",
             metric("StalledShards"),
-            "A worker holds a shard's lease but is not reading the shard. The warning in the "
-            "worker's log gives the reason, such as back-pressure or failing reads.",
+            "A worker holds a shard's lease but is making no progress. The warning in the worker's "
+            "log gives the reason, such as back-pressure, failing reads or a hung handler.",
             minutes=(2, 3),
         )
         self.add(
