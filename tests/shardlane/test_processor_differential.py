@@ -35,7 +35,7 @@ from moto import mock_aws
 from pydantic import BaseModel
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from shardlane import KeyedBatchProcessor
+from shardlane import FailurePolicy, KeyedBatchProcessor
 from tests.support.entries import Context, event_of, reported
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
@@ -320,3 +320,15 @@ def test_data_as_json_has_the_results_and_errors_of_powertools(data):
         return processor(entries, lambda record: record.kinesis.data_as_json()).process()[0][:2]
 
     assert result(KeyedBatchProcessor) == result(BatchProcessor)
+
+
+def test_drop_keeps_a_record_whose_interrupted_attempt_still_holds_its_idempotency_lock():
+    def interrupted(record):
+        raise KeyboardInterrupt  # like the timer's exception, it leaves the lock in place
+
+    processor = KeyedBatchProcessor(on_failure=FailurePolicy.drop())
+    with ExitStack() as stack:
+        function, _ = with_idempotent_handler(processor, interrupted, stack)
+        with pytest.raises(KeyboardInterrupt):
+            function(event_of("a"), Context())
+        assert reported(function(event_of("a"), Context())) == 0

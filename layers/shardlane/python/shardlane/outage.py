@@ -182,6 +182,7 @@ _CONNECTION_CLASSES = {
     "RemoteProtocolError",  # httpx
     "DisconnectionError",  # SQLAlchemy
     "SMTPServerDisconnected",
+    "IdempotencyAlreadyInProgressError",  # An interrupted attempt still holds Powertools' lock.
 }
 _SYSTEM_OUTAGES = {
     *(errno.EADDRNOTAVAIL, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENOTCONN),
