@@ -129,6 +129,12 @@ SOAKS = [
             f"{WORKER}/processes/soak_process_killer.py",
         ),
     ),
+    Soak(
+        "order-keys",
+        100,
+        "seeds",
+        tests(f"{WORKER}/sim/test_order_key_histories.py", ORDER_KEY_SEEDS="{amount}"),
+    ),
     Soak("releases", 1, "run", tests("tests/e2e/docs/soak_released_docs.py")),
     Soak("installation", 1, "run", tests("tests/e2e/packaging/soak_installation.py")),
 ]

@@ -23,6 +23,17 @@ ROOT = Path(__file__).parents[3]
 TUTORIAL = "docs/getting-started/tutorial.md"
 DEMO = "make demo\n"
 SHORT_S = 4
+NO_ACCOUNT = {
+    "AWS_ACCESS_KEY_ID": "local",
+    "AWS_SECRET_ACCESS_KEY": "local",
+    "AWS_DEFAULT_REGION": "us-east-1",
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
+    "CDK_DISABLE_CLI_TELEMETRY": "true",
+}
+"""Replaces the developer's AWS configuration, so that no block can reach an account."""
 TAGS = ("run", "short", "aws", "serve", "manual")
 _FENCE = re.compile(r"^```(?P<language>\w*)(?: (?P<tag>\w+))?\n(?P<text>.*?)^```$", re.M | re.S)
 _SERVED = """mkdir -p out/docs && : > out/docs/served.txt
@@ -112,7 +123,8 @@ def _shortened(text: str) -> str:
 
 def works(commands: str, name: str) -> str:
     """Runs them as they stand, and returns what they printed."""
-    environment = os.environ | {"NO_COLOR": "1", "npm_config_yes": "true"}
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    environment = kept | NO_ACCOUNT | {"NO_COLOR": "1", "npm_config_yes": "true"}
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", commands],
         cwd=ROOT,

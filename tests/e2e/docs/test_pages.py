@@ -57,10 +57,16 @@ def test_an_invalid_command_is_rejected(text):
         check(text)
 
 
+def test_blocks_do_not_see_the_developers_account(monkeypatch):
+    monkeypatch.setenv("AWS_PROFILE", "production")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "of-the-developer")
+    assert works("echo ${AWS_PROFILE:-none} $AWS_ACCESS_KEY_ID", "echo") == "none local\n"
+
+
 @pytest.mark.slow("it runs the CDK command line")
 def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
     (block,) = (each for each in SHELL if each.page == "README.md" and " deploy" in each.text)
-    works(block.text.replace(" deploy", f" synth --quiet --output {tmp_path}"), block.name)
+    works(block.text.replace(" deploy", f" synth -q --no-notices --output {tmp_path}"), block.name)
     assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
 
 

@@ -1,6 +1,7 @@
 """Executes the Python blocks of each page in order, as one module."""
 
 import inspect
+import os
 import sys
 from types import ModuleType
 
@@ -8,19 +9,14 @@ import pytest
 
 from shardlane.testing import without_tables
 from stacks.synth import prepare_node
-from tests.e2e.docs.blocks import ROOT, blocks_of, pages
+from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of, pages
 
 PYTHON = {
     str(page.relative_to(ROOT)): blocks
     for page in pages(ROOT)
     if (blocks := [each for each in blocks_of(page, ROOT) if each.language == "python"])
 }
-ENVIRONMENT = {
-    "AWS_ACCESS_KEY_ID": "local",
-    "AWS_SECRET_ACCESS_KEY": "local",
-    "AWS_DEFAULT_REGION": "us-east-1",
-    "AWS_EC2_METADATA_DISABLED": "true",
-    "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
+ENVIRONMENT = NO_ACCOUNT | {
     # KeyedConsumer sets these.
     "FAILURE_POLICY": "park",
     "PARKING_TABLE": "parked-orders",
@@ -46,6 +42,8 @@ def cdk_names():
 
 @pytest.mark.parametrize("page", PYTHON)
 def test_python_blocks_run(page, tmp_path, monkeypatch, request):
+    for name in [each for each in os.environ if each.startswith("AWS_")]:
+        monkeypatch.delenv(name)
     for name, value in ENVIRONMENT.items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
