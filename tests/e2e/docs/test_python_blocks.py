@@ -40,6 +40,12 @@ def cdk_names():
     return {"stack": stack, "stream": aws_kinesis.Stream(stack, "Existing"), "function": function}
 
 
+@pytest.fixture(autouse=True)
+def tables_in_memory():
+    with without_tables():
+        yield
+
+
 @pytest.mark.parametrize("page", PYTHON)
 def test_python_blocks_run(page, tmp_path, monkeypatch, request):
     for name in [each for each in os.environ if each.startswith("AWS_")]:
@@ -50,10 +56,9 @@ def test_python_blocks_run(page, tmp_path, monkeypatch, request):
     module = ModuleType("documentation")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     names = vars(module)
-    with without_tables():
-        for block in PYTHON[page]:
-            if "_cdk" in block.text and "stack" not in names:
-                names |= cdk_names()
-            exec(compile("\n" * block.line + block.text, ROOT / page, "exec"), names)
-            for test in [names.pop(name) for name in list(names) if name.startswith("test_")]:
-                test(*map(request.getfixturevalue, inspect.signature(test).parameters))
+    for block in PYTHON[page]:
+        if "_cdk" in block.text and "stack" not in names:
+            names |= cdk_names()
+        exec(compile("\n" * block.line + block.text, ROOT / page, "exec"), names)
+        for test in [names.pop(name) for name in list(names) if name.startswith("test_")]:
+            test(*map(request.getfixturevalue, inspect.signature(test).parameters))

@@ -115,7 +115,7 @@ def test_a_message_that_cannot_be_delivered_is_counted_and_the_shard_goes_on(
     trial.settle()
     assert trial.metric("DestinationDeliveryFailures") == [1]
     assert trial.given() == ["bad", "good"]
-    assert "the destination does not answer" in caplog.text
+    assert "the destination is unavailable" in caplog.text
 
 
 def test_a_record_too_large_for_any_event_is_given_up_alone(
