@@ -55,8 +55,8 @@ format: setup ## Format the code, apply lint fixes and regenerate the CLI refere
 	@$(BIN)/python tools/cli_reference.py
 
 lock: setup ## Update the pinned dependencies in requirements.txt
-	@echo "-e ." | $(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
-	  - pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
+	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
+	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
 
 clean: ## Delete generated files, except .venv

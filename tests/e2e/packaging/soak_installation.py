@@ -21,7 +21,8 @@ __all__ = ["wheels"]
 def test_the_demo_and_the_example_work_without_a_clone(install, source, wheels, tmp_path):
     library, lab = (each.as_uri() for each in wheels.values())
     if source == "git":
-        library, lab = f"git+{ROOT.as_uri()}", f"git+{ROOT.as_uri()}#subdirectory=lab"
+        library = ROOT.as_uri().replace("file://", "git+file://localhost")  # older pip needs a host
+        lab = f"{library}#subdirectory=lab"
     venv.create(tmp_path / "env", symlinks=True)
     scripts = tmp_path / "env/bin"
     packages = (f"shardlane[cli,cdk] @ {library}", f"shardlane-lab[lab] @ {lab}", "pytest")
