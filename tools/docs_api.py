@@ -6,7 +6,7 @@ from typing import Any
 
 import griffe
 
-DEPRECATED_ARGUMENTS = {
+DEPRECATED_ARGUMENTS: dict[str, dict[str, tuple[str, ...]]] = {
     "shardlane": {
         "ParkingLot": ("bucket", "max_quarantined"),
         "consumer.Tuning": ("terms", "machine"),

@@ -51,7 +51,7 @@ class BatchOutcome(NamedTuple):
         """The number of unsettled records."""
         return len(self.unsettled_positions)
 
-    if not TYPE_CHECKING:
+    if not TYPE_CHECKING:  # type: ignore[misc]
         outage = renamed_attribute("BatchOutcome.outage", "too_many_fail")
         quarantined = renamed_attribute("BatchOutcome.quarantined", "parked_keys")
         oldest_quarantine_ms = renamed_attribute(

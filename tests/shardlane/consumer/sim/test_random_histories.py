@@ -26,6 +26,7 @@ def test_random_histories_keep_the_contract(first: int) -> None:
 
 
 FOUND = {
+    1970: "a seek replays records that another process has redriven but not yet deleted",
     17281: "a process starts 60 ms after another of its machine: reads of both in one second",
     18354: "a new owner confirms its lease at once, and the old one has just written a checkpoint",
 }

@@ -38,6 +38,8 @@ _RETRY_MS = 1000.0
 """The average wait after an error of the parking table."""
 _LIFT_WAIT_MS = 50.0
 """How often a record checks whether the redrive of its key has finished."""
+_HOLD_WAIT_MS = 500.0
+"""The same after a seek, when each check reads the table."""
 
 
 class Parking:
@@ -184,6 +186,9 @@ class Failures:
                 if self._parking.redriver.is_finishing(key):
                     # Parking more would keep a busy key's redrive from ever reaching the end.
                     self._retry(delivery, _LIFT_WAIT_MS)
+                    return False
+                if await self._parking.redriver.may_delete_replayed(key):
+                    self._retry(delivery, _HOLD_WAIT_MS)
                     return False
                 await self._park_behind(client, key, delivery, batch)
         except ParkingError as error:

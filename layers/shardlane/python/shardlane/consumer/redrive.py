@@ -18,6 +18,7 @@ from shardlane.consumer.stall import HANGING_AFTER_S
 from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.threads import Signal, loop_caller
 from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.parking.keys import SKEW_MS
 from shardlane.parking.redrive import Redrive, Redriven
 from shardlane.policy import Policies
 from shardlane.record import Record
@@ -54,12 +55,27 @@ class Redriver:
         self._timeout_s: float | None = None
         self._errors: dict[ShardProgress, dict[Delivery, Exception]] = {}
         """For each group of records in the channel, the errors of their handlers."""
+        self._seek_s = -inf
         self._wakeup = Signal()
         self._stopping = self._closed = False
 
     def is_finishing(self, key: str) -> bool:
         """Return whether the last parked records of a key are being handled."""
         return self._run is not None and key in self._run.finishing
+
+    def note_seek(self) -> None:
+        self._seek_s = self._loop.time()
+
+    async def may_delete_replayed(self, key: str) -> bool:
+        """Return whether a redrive that began before a seek may still delete records of a key.
+
+        A redrive, in any process, deletes a page after it has handled it. Until then, a replayed
+        record of that page would count as already parked and would not be handled again.
+        """
+        if self._loop.time() > self._seek_s + HOLD_S + SKEW_MS / 1000:
+            return False
+        found = await self.client.call((await self.client.open()).find, [key])
+        return key in found and found[key].is_held(self.client.clock.wall_ms())
 
     async def run_on_schedule(self) -> None:
         """Redrive the keys that are due once a minute, and continuously while a backlog drains."""

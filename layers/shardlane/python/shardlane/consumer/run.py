@@ -236,6 +236,8 @@ class Run:
         start_ms = position.start_ms(self._kinesis.service_ms())
         held = {} if self._coordinator is None else self._coordinator.shards
         asked = [held[x] for x in held if position.shard_id in (None, x)]
+        if self.parking is not None:
+            self.parking.redriver.note_seek()
         moved = await asyncio.gather(
             *(shard.seek(position.checkpoint_for(shard.shard_id), start_ms) for shard in asked)
         )
