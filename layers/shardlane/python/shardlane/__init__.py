@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from shardlane.record import Record as Record
 
 __version__ = "0.1.0"
-"""The only place of it: both wheels take theirs from here, and a layer has no other."""
+"""The version of both packages."""
 
 # A name's module is imported when the name is first used: a function pays at its cold start for
 # what it uses, and the package imports without boto3.
