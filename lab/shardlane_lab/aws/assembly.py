@@ -8,7 +8,8 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -32,17 +33,30 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
         "CDK_CONTEXT_JSON": json.dumps({**config.get("context", {}), **(context or {})}),
         "CDK_VALIDATION": "false",  # takes 7 s of CPU; `cdk deploy` still looks for mistakes
     }
-    done = subprocess.run(
-        _command(config["app"]),
-        cwd=app,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    with _locked(outdir):
+        done = subprocess.run(
+            _command(config["app"]),
+            cwd=app,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     if done.returncode != 0:
         raise AssemblyError(f"{app}: `{config['app']}` failed:\n{done.stderr.strip()}")
     return outdir
+
+
+@contextmanager
+def _locked(outdir: Path) -> Iterator[None]:
+    """Waits for other commands, because the CDK bundles each asset in a fixed temporary folder."""
+    outdir.mkdir(parents=True, exist_ok=True)
+    with (outdir / ".shardlane.lock").open("w") as lock:
+        if sys.platform != "win32":
+            import fcntl
+
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _config(app: Path) -> dict[str, Any]:

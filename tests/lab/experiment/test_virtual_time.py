@@ -37,7 +37,7 @@ def test_waiting_for_what_never_comes_is_an_error_not_a_hang() -> None:
     async def main() -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(Deadlock, match="every task waits"):
+    with pytest.raises(Deadlock, match="every task is waiting"):
         run_virtual(main())
 
 
