@@ -93,6 +93,7 @@ class SimulatedMachine:
         self.endings: list[RunResult] = []
         self._frozen = ""
         self._channels = {}
+        self._requests = []
 
     @property
     def is_running(self) -> bool:
@@ -140,17 +141,24 @@ class SimulatedMachine:
 
     def seek(self) -> None:
         if self._subscription is not None and self.is_running:
-            context = contextvars.copy_context()
-            context.run(MACHINE.set, self._owner)
-            seek = _seek_quietly(self._subscription)
-            self._seeking = self._services.loop.create_task(seek, context=context)
+            self._request(_seek_quietly, self._subscription)
 
     def redrive(self, keys: Sequence[str]) -> None:
         if self._subscription is not None and self.is_running:
-            context = contextvars.copy_context()
-            context.run(MACHINE.set, self._owner)
-            redrive = _redrive_quietly(self._subscription, keys)
-            self._redriving = self._services.loop.create_task(redrive, context=context)
+            self._request(_redrive_quietly, self._subscription, keys)
+
+    def _request(self, call, *arguments) -> None:
+        """Run an operator's request on this machine. An unexpected error fails the history."""
+
+        async def checked():
+            try:
+                await call(*arguments)
+            except Exception as error:
+                self._services.ledger.fail(f"a request to {self.name} raised {error!r}")
+
+        context = contextvars.copy_context()
+        context.run(MACHINE.set, self._owner)
+        self._requests.append(self._services.loop.create_task(checked(), context=context))
 
     async def ended(self) -> RunResult | None:
         return None if self._task is None else await self._task

@@ -40,6 +40,12 @@ def test_the_checker_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     assert first_breaking(bug) is not None
 
 
+def test_an_error_in_a_seek_breaks_the_history(monkeypatch):
+    monkeypatch.delattr("shardlane.consumer.run.Run.seek")
+    result = play(drawn(FOUND_BY["a_seek_keeps_the_old_generation"]))
+    assert "raised AttributeError" in str(result.breach)
+
+
 def test_a_breaking_history_is_made_shorter(monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[0](monkeypatch)
     seed = first_breaking(BUGS[0])
