@@ -33,6 +33,7 @@ OURS_TO_CHANGE = {
     "leaseOwner",
     "ownerSwitchesSinceCheckpoint",
     "slCaughtUpMs",
+    "slSeekMs",
     "slStartMs",
     "slStreamCreated",
     "slStreamName",

@@ -111,9 +111,9 @@ def test_a_checkpoint_is_written_with_the_renewal(store: Leases) -> None:
 
 
 def test_a_seek_is_written_with_its_time(store: Leases) -> None:
-    change = Change(checkpoint=Checkpoint("AT_TIMESTAMP"), start_ms=77)
+    change = Change(checkpoint=Checkpoint("AT_TIMESTAMP"), start_ms=77, seek_ms=99)
     _, after = store.on(replace(MINE, start_ms=5), write(change))
-    assert after == replace(MINE, counter=5, checkpoint=Checkpoint("AT_TIMESTAMP"), start_ms=77)
+    assert after == replace(MINE, counter=5, checkpoint=change.checkpoint, start_ms=77, seek_ms=99)
 
 
 def test_the_end_is_written_with_the_children_and_frees_the_lease(store: Leases) -> None:

@@ -63,8 +63,9 @@ class Redriver:
         """Return whether the last parked records of a key are being handled."""
         return self._run is not None and key in self._run.finishing
 
-    def note_seek(self) -> None:
-        self._seek_s = self._loop.time()
+    def note_seek(self, age_s: float = 0.0) -> None:
+        """Note a seek by this process, or by the previous owner of one of its shards."""
+        self._seek_s = max(self._seek_s, self._loop.time() - max(0.0, age_s))
 
     async def may_delete_replayed(self, key: str) -> bool:
         """Return whether a redrive that began before a seek may still delete records of a key.

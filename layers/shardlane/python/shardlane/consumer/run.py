@@ -184,8 +184,11 @@ class Run:
                 random=random,
                 batch_wait_s=self._plan.wait_s,
             )
+            now_ms = self._kinesis.service_ms()
             if held.lease.switches:  # An owner has died since the last checkpoint.
-                self.failures.search_for_crash(consumer.reading, self._kinesis.service_ms())
+                self.failures.search_for_crash(consumer.reading, now_ms)
+            if self.parking is not None and held.lease.seek_ms is not None:
+                self.parking.redriver.note_seek(age_s=(now_ms - held.lease.seek_ms) / 1000)
             return consumer
 
         return LeaseCoordinator(

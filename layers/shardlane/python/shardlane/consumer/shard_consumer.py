@@ -59,8 +59,8 @@ class ShutdownReason(Enum):
 class _Seek:
     """A move to another position that has not been written yet."""
 
-    def __init__(self, checkpoint: Checkpoint, start_ms: int | None) -> None:
-        self.change = Change(checkpoint=checkpoint, start_ms=start_ms)
+    def __init__(self, change: Change) -> None:
+        self.change = change
         self.done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
 
@@ -153,7 +153,8 @@ class ShardConsumer:
             return False
         if self._seek is not None:
             self._seek.done.set_result(False)
-        self._seek = _Seek(checkpoint, start_ms)
+        now_ms = round(self.sync.caller.kinesis.service_ms())
+        self._seek = _Seek(Change(checkpoint=checkpoint, start_ms=start_ms, seek_ms=now_ms))
         self._for_writer.set()
         return await asyncio.shield(self._seek.done)  # The write may already be under way.
 

@@ -44,6 +44,7 @@ _ATTRIBUTES = {
     "stream_created_ms": "slStreamCreated",
     "start_ms": "slStartMs",
     "caught_up_ms": "slCaughtUpMs",
+    "seek_ms": "slSeekMs",
 }
 """The fields of a lease that are one attribute each; an item leaves out what is not set."""
 
@@ -296,6 +297,8 @@ class DynamoDBLeaseTable:
             sets["slStartMs"] = change.start_ms
         if change.caught_up_ms is not None:
             sets["slCaughtUpMs"] = change.caught_up_ms
+        if change.seek_ms is not None:
+            sets["slSeekMs"] = change.seek_ms
         if change.children:
             sets["childShardIds"] = change.children
         if change.give_up:

@@ -89,6 +89,9 @@ class Lease:
     caught_up_ms: int | None = None
     """When the checkpoint last covered the whole shard, or else when the lease was created (epoch
     milliseconds). It distinguishes an idle shard from one whose records expired unread."""
+    seek_ms: int | None = None
+    """When the last seek was requested (epoch milliseconds). It tells a new owner that the
+    records it reads may be replays."""
 
     def held_by(self, me: str) -> bool:
         """Whether ``me`` may renew and checkpoint: the owner, or the one handing over."""
@@ -114,6 +117,7 @@ class Change:
     start_ms: int | None = None
     """With a checkpoint at a time, after a seek."""
     caught_up_ms: int | None = None
+    seek_ms: int | None = None
     children: frozenset[str] = frozenset()
     """With the checkpoint SHARD_END."""
     give_up: bool = False
@@ -162,6 +166,8 @@ def written(row: Lease, change: Change) -> Lease:
         row = replace(row, start_ms=change.start_ms)
     if change.caught_up_ms is not None:
         row = replace(row, caught_up_ms=change.caught_up_ms)
+    if change.seek_ms is not None:
+        row = replace(row, seek_ms=change.seek_ms)
     if change.children:
         row = replace(row, children=change.children)
     if change.give_up and change.handing_over:

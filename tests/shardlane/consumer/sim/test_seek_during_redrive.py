@@ -1,0 +1,48 @@
+"""A seek replays records that a redrive has handled but has not deleted yet."""
+
+import asyncio
+
+import pytest
+
+from shardlane import Park
+from shardlane.consumer import Position, by_key, workers
+from shardlane.parking.redrive import Redrive
+from shardlane.policy import Policies
+from shardlane_lab.virtual_time import wall_ms
+from tests.shardlane.consumer.sim.test_parking_scenarios import SHARD, lot_of, park
+
+RECORDS = ["a0", "a1", "a2"]
+
+
+class LoopClock:
+    wall_ms = staticmethod(wall_ms)
+
+    def monotonic_s(self):
+        return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("owner", ["stays", "stops", "crashes"])
+async def test_the_records_are_replayed_by_whoever_owns_the_shard(stage, owner):
+    async def fail_once(record):
+        if len(stage.seen) == 1:
+            raise Park("not yet")
+
+    store, lot = lot_of(stage)
+    for data in RECORDS:
+        stage.put(data, "alice")
+    first = stage.start(fail_once, workers(2, by_key), on_failure=park(lot))
+    await asyncio.sleep(5)
+    elsewhere = Redrive(lot, Policies(park(lot)), LoopClock(), lambda: 0.5, hold_ms=30_000)
+    assert [each.text() for each in elsewhere.claim()] == RECORDS
+
+    assert await first.seek(Position.horizon()) == (SHARD,)
+    if owner != "stays":
+        await (stage.stop if owner == "stops" else stage.kill)(first)
+        stage.start(on_failure=park(lot))
+    await asyncio.sleep(20)
+    elsewhere.commit(dict.fromkeys(range(len(RECORDS))))
+    elsewhere.close()
+    await asyncio.sleep(120)
+
+    assert stage.data[1:] == RECORDS
+    assert not store.keys("app")
