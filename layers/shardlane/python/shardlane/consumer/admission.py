@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +32,11 @@ class Admission:
     assign_keys: AssignKeys | None
     turns: deque[ShardProgress] = field(default_factory=deque)
     """Shards with a backlog or with displaced records, in round-robin order."""
+    slots: int = field(init=False)
+    """``channel_records`` as a finite number, which can be divided into shares."""
+
+    def __post_init__(self) -> None:
+        self.slots = min(self.bounds.channel_records, sys.maxsize)
 
     def add(self, shard: ShardProgress, records: Sequence[ServiceRecord], size_bytes: int) -> None:
         """Append records to a shard's backlog and admit as many as fit."""
@@ -42,7 +48,7 @@ class Admission:
 
     def fill(self) -> None:
         """Admit records until the lanes are full or every shard has its share."""
-        turns, lanes, slots = self.turns, self.lanes, self.bounds.channel_records
+        turns, lanes, slots = self.turns, self.lanes, self.slots
         passed_over = 0
         while passed_over < len(turns) and lanes.waiting < slots:
             shard, before = turns[0], lanes.waiting
@@ -113,9 +119,9 @@ class Admission:
 
     def _make_room(self, newcomer: ShardProgress) -> None:
         """Displace shards that exceed their share, so that one blocked shard excludes no other."""
-        if self.lanes.waiting == newcomer.waiting:
-            return
-        slots, shares = self.bounds.channel_records, self.lanes.shares()
+        if self.lanes.waiting - newcomer.waiting <= self.slots // 2:
+            return  # The other shards leave half of the slots, and no share is larger.
+        slots, shares = self.slots, self.lanes.shares()
         share = max(1, slots // len({*shares, *self.turns}))
         if newcomer.waiting + slots - self.lanes.waiting >= share:
             return
