@@ -140,12 +140,15 @@ def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> 
 
 
 def _takes_one_argument(handler: Handler) -> bool:
-    """Whether this is a plain function that cannot observe how its only argument is passed."""
+    """Whether this function or method cannot observe how its only argument is passed."""
+    arguments = 1
+    if inspect.ismethod(handler):
+        handler, arguments = handler.__func__, 2
     if not inspect.isfunction(handler):
         return False
     code = handler.__code__
     variadic = code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
-    return code.co_argcount == 1 and not code.co_kwonlyargcount and not variadic
+    return code.co_argcount == arguments and not code.co_kwonlyargcount and not variadic
 
 
 def _takes_keyword(handler: Handler, keyword: str) -> bool:
