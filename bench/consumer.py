@@ -67,6 +67,7 @@ def candidates(with_peers: bool) -> Iterator[Candidate]:
             ("shardlane, plain handler", ("--handler", "thread")),
             ("shardlane, 8 lanes by key", ("--handler", "async", "--lanes", "8")),
             ("shardlane, 8 lanes in threads", ("--handler", "thread", "--lanes", "8")),
+            ("shardlane, 64 lanes in threads", ("--handler", "thread", "--lanes", "64")),
             ("shardlane, batches", ("--handler", "batch")),
         ):
             yield Candidate(title, mode, partial(_ours, mode=mode, options=options))

@@ -31,13 +31,14 @@ from tests.shardlane.consumer.realtime import TIMEOUT_S, Stream, running
 from tests.support.packed import packed
 
 FIRST = int(os.environ.get("STRESS_SEED", "0"))
-SEEDS = range(FIRST, FIRST + int(os.environ.get("STRESS_SEEDS", "6")))
+SEEDS = range(FIRST, FIRST + int(os.environ.get("STRESS_SEEDS", "7")))
 SHARDS = 4
 SCENARIOS = [
     # threads (0 is a batch handler), share of failing records, whether they are parked
     (1, 0.0, False),
     (2, 0.001, False),
     (8, 0.02, False),
+    (64, 0.001, False),
     (4, 0.005, True),
     (0, 0.01, False),
     (0, 0.005, True),

@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from math import inf
-from time import sleep
 
 from shardlane.consumer.admission import Admission, AssignKeys
 from shardlane.consumer.config import Bounds
@@ -58,7 +57,7 @@ class Channel:
         self._admission = Admission(
             bounds, self._lanes, self._budget, self._deaggregator, assign_keys
         )
-        self._refill_at = bounds.channel_records // 2
+        self._refill_at = self._admission.slots // 2
         self._next_refill_s = -inf
         self._idle: deque[Callable[[], None]] = deque()
         """For each idle worker, the function that wakes it."""
@@ -120,8 +119,6 @@ class Channel:
 
         If no record can start, return None and call ``wake`` when that may have changed.
         """
-        if self._lock.locked():
-            _yield_to_holder(self._lock)
         with self._lock:
             lanes, admission = self._lanes, self._admission
             if done is not None:
@@ -328,15 +325,3 @@ class Channel:
         shard.forget_abandoned()
         shard.wake()
         self._wake_worker()
-
-
-def _yield_to_holder(lock: threading.Lock) -> None:
-    """Give a preempted holder of the lock a chance to release it before this thread blocks.
-
-    A thread that blocks acquires the lock before it has the GIL again. Busy workers then form a
-    convoy, with a context switch for every record.
-    """
-    for _ in range(20):
-        sleep(0)
-        if not lock.locked():
-            return

@@ -8,6 +8,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from shardlane.calls import failure
@@ -45,6 +46,33 @@ class Signal:
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
+
+
+class Turnstile:
+    """Admits one thread at a time to a lock that many threads take at a high rate.
+
+    A thread that blocks on a lock receives it before it has the GIL again, so the running thread
+    blocks next. The threads then form a convoy, with a context switch for every acquisition. Here,
+    one waiting thread polls, and the others wait behind it without delaying the running thread.
+    """
+
+    _POLLS = 20
+    _POLL_INTERVAL_S = 0.0001
+
+    def __init__(self) -> None:
+        self._inside = threading.Lock()
+        self._polling = threading.Lock()
+        # Bound directly, because workers call these two for every record.
+        self.try_enter = partial(self._inside.acquire, False)
+        self.leave = self._inside.release
+
+    def enter(self) -> None:
+        with self._polling:
+            for _ in range(self._POLLS):
+                if self.try_enter():
+                    return
+                time.sleep(self._POLL_INTERVAL_S)
+            self._inside.acquire()  # The thread inside is slow, for example in a key function.
 
 
 P = ParamSpec("P")

@@ -11,6 +11,8 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
 from shardlane.calls import Call, attempt, attempt_async, bound_to, current_trace, is_async
@@ -19,7 +21,7 @@ from shardlane.consumer.failures import Failures
 from shardlane.consumer.held_record import HeldRecord
 from shardlane.consumer.plan import ONE_LOOP, WorkerPlan, by_key, workers
 from shardlane.consumer.progress import Delivery, ShardProgress
-from shardlane.consumer.threads import DaemonPool, Signal, contained, loop_clock
+from shardlane.consumer.threads import DaemonPool, Signal, Turnstile, contained, loop_clock
 from shardlane.record import Record
 
 __all__ = ["ONE_LOOP", "WorkerPlan", "by_key", "workers"]  # Their released import path.
@@ -76,6 +78,7 @@ class ThreadWorkers:
         self._loop = asyncio.get_running_loop()
         self._failure: asyncio.Future[None] = self._loop.create_future()
         self._continue_trace = current_trace()
+        self._turnstile = Turnstile()
         self._threads = [
             threading.Thread(
                 target=contextvars.copy_context().run,
@@ -109,14 +112,19 @@ class ThreadWorkers:
 
     def _work(self) -> None:
         channel, call, failures = self._channel, self._call, self._failures
-        work_to_do, done = threading.Semaphore(0), None
-        wake = work_to_do.release
+        wakeups, done = SimpleQueue[None](), None
+        wake, turnstile = partial(wakeups.put, None), self._turnstile
         while True:
-            delivery, done = channel.take(done, wake), None
+            if not turnstile.try_enter():
+                turnstile.enter()
+            try:
+                delivery, done = channel.take(done, wake), None
+            finally:
+                turnstile.leave()
             if delivery is None:
                 if channel.stopped:
                     return
-                work_to_do.acquire()
+                wakeups.get()
                 continue
             checked = failures.is_watching and failures.needs_check(delivery)
             if checked and not self._on_loop(failures.start(delivery)):
