@@ -62,8 +62,9 @@ def mutated(random):
 def reference(message):
     try:
         parsed = AggregatedRecord.FromString(message)
-        return [(parsed.partition_key_table[x.partition_key_index], x.data) for x in parsed.records]
-    except (DecodeError, IndexError, OverflowError):
+        table = list(parsed.partition_key_table)  # Its own type raises TypeError for a huge index.
+        return [(table[x.partition_key_index], x.data) for x in parsed.records]
+    except (DecodeError, IndexError):
         return None
 
 
