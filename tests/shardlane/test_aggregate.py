@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane import aggregate
-from shardlane.event import AGGREGATE_BASE64
+from shardlane.batch.event import AGGREGATE_BASE64
 from tests.support.packed import (
     MAGIC,
     field,

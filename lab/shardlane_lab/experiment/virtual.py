@@ -15,14 +15,14 @@ from random import Random
 from typing import Any
 
 from shardlane import FailurePolicy, Record
-from shardlane.batch import Batch
+from shardlane.batch.event import EventRecords
+from shardlane.batch.executors import run_on_loop
+from shardlane.batch.state import Batch
 from shardlane.clock import deadline_of
 from shardlane.consumer import Source, Tuning
 from shardlane.consumer.config import Environment
-from shardlane.event import EventRecords
 from shardlane.policy import Policies
 from shardlane.telemetry import BatchMetrics
-from shardlane.workers import run_on_loop
 from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.functions import InProcessFunction
 from shardlane_lab.aws.mapping import (

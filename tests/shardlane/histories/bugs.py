@@ -8,16 +8,17 @@ from typing import Any
 
 import pytest
 
-from shardlane import aggregate, policy, processor, workers
-from shardlane.batch import Batch
+from shardlane import aggregate, policy, processor
+from shardlane.batch import executors as workers
+from shardlane.batch.event import EventRecords
+from shardlane.batch.schedule import Schedule
+from shardlane.batch.state import Batch
 from shardlane.errors import StoreUnavailable
-from shardlane.event import EventRecords
 from shardlane.parking.lot import Lookup, OpenLot, Settled
 from shardlane.parking.redrive import Redrive
 from shardlane.parking.stores import MemoryParkingStore, ParkedKey
 from shardlane.policy import Action, Verdict
 from shardlane.processor import KeyedBatchProcessor
-from shardlane.schedule import Schedule
 from shardlane.settlement import Settlement
 from tests.shardlane.histories.sandbox import Killed
 
@@ -128,7 +129,7 @@ def what_cannot_be_parked_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
     def parked(error: Exception) -> Verdict:
         return Verdict(Action.PARK, str(error))
 
-    patch.setattr("shardlane.batch._cannot_park", parked)
+    patch.setattr("shardlane.batch.state._cannot_park", parked)
 
 
 def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> None:

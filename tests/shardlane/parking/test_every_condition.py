@@ -10,7 +10,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
 from shardlane import credit, settlement
-from shardlane.batch import Batch
+from shardlane.batch.state import Batch
 from shardlane.parking import hold, selection
 from shardlane.parking import redrive as redriving
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
@@ -439,7 +439,7 @@ def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("shardlane.batch.FAIR_SHARE", 0.0)
+    patch.setattr("shardlane.batch.state.FAIR_SHARE", 0.0)
 
 
 def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:

@@ -24,9 +24,9 @@ from shardlane import (
     Record,
     SettingsError,
 )
-from shardlane.batch import Batch
+from shardlane.batch.event import EventRecords
+from shardlane.batch.state import Batch
 from shardlane.clock import Deadline
-from shardlane.event import EventRecords
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
@@ -230,7 +230,7 @@ def test_a_gate_that_came_and_went_lets_the_record_be_tried_again(driver: Driver
 def test_nothing_starts_while_the_quarantine_cannot_be_read(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("shardlane.runner.STORE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("shardlane.batch.runner.STORE_TIMEOUT_S", 0.01)
     monkeypatch.setattr("tests.support.entries.Context.get_remaining_time_in_millis", _short)
     outage, handler = Outage(keys=10**6), Handler()
     result, processor = driver.run(parking(outage.store), event_of("ab"), handler)

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shardlane.backoff import Backoff as Backoff
+    from shardlane.batch.event import is_redrive as is_redrive
     from shardlane.environment import failure_policy as failure_policy
     from shardlane.errors import BadEvent as BadEvent
     from shardlane.errors import BadRecord as BadRecord
     from shardlane.errors import ParkingError as ParkingError
     from shardlane.errors import SettingsError as SettingsError
     from shardlane.errors import ShardlaneError as ShardlaneError
-    from shardlane.event import is_redrive as is_redrive
     from shardlane.outage import Outage as Outage
     from shardlane.parking.lot import ParkingLot as ParkingLot
     from shardlane.policy import Drop as Drop
@@ -35,7 +35,7 @@ _HOMES = {
     "errors": ("BadEvent", "BadRecord", "ParkingError", "SettingsError", "ShardlaneError"),
     "parking.lot": ("ParkingLot",),
     "environment": ("failure_policy",),
-    "event": ("is_redrive",),
+    "batch.event": ("is_redrive",),
     "outage": ("Outage",),
     "backoff": ("Backoff",),
     "policy": ("Drop", "FailurePolicy", "Park"),

@@ -13,29 +13,29 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
-from shardlane.batch import Batch
-from shardlane.bulk import MAX_BULK_SIZE
+from shardlane.batch.bulk import MAX_BULK_SIZE
+from shardlane.batch.event import EventRecords, asks_for_redrive, is_redrive
+from shardlane.batch.executors import MAX_WORKERS
+from shardlane.batch.powertools import Processed
+from shardlane.batch.runner import Runner
+from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.state import Batch
 from shardlane.calls import Handler, awaiting_wrapped, is_async
 from shardlane.clock import Clock, SystemClock, remaining_ms
 from shardlane.errors import ParkingError, ShardlaneError
-from shardlane.event import EventRecords, asks_for_redrive, is_redrive
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import FailurePolicy, OnFailure, Policies
-from shardlane.powertools import Processed
 from shardlane.record import RawRecord, Record, powertools_classes
-from shardlane.runner import Runner
-from shardlane.source_event import SourceEvent
 from shardlane.telemetry import BatchMetrics, log_outcome
 from shardlane.validation import check_callable, check_integer, check_number, env_flag, invalid
-from shardlane.workers import MAX_WORKERS
 
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
+    from shardlane.batch.replay import Replay
     from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive import Redrive
     from shardlane.record import Model
-    from shardlane.replay import Replay
     from shardlane.telemetry import FailureLogger
 
 powertools_classes()  # makes isinstance(record, KinesisStreamRecord) true
@@ -319,7 +319,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     def _replay(self, run: Redrive, call: Callable[[Any, Replay], Any]) -> dict[str, Any]:
         """Send each claim through the decorated function, and commit after it returns."""
-        from shardlane.replay import Delivery
+        from shardlane.batch.replay import Delivery
 
         def invoke(replay: Replay) -> Any:
             return call(replay.event(), replay)

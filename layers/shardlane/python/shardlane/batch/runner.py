@@ -13,23 +13,23 @@ from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch import Batch
-from shardlane.bulk import BulkSizes, Suspects
+from shardlane.batch.bulk import BulkSizes, Suspects
+from shardlane.batch.event import EventRecords, marker_of
+from shardlane.batch.executors import KeptLoop, run_in_turn, run_on_loop, run_on_threads
+from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.state import Batch
 from shardlane.calls import Call, Handler, bound_to, is_async
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
 from shardlane.credit import Credit
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
-from shardlane.event import EventRecords, marker_of
 from shardlane.policy import Action, Policies
 from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
 from shardlane.settlement import is_late
-from shardlane.source_event import SourceEvent
-from shardlane.workers import KeptLoop, run_in_turn, run_on_loop, run_on_threads
 
 if TYPE_CHECKING:
+    from shardlane.batch.redrive_batch import RedriveBatch
     from shardlane.parking.lot import OpenLot
     from shardlane.record import Model
-    from shardlane.redrive_batch import RedriveBatch
 
 _WHOLE_AGGREGATE = 999_999_999
 """A sub-sequence number that no real record has."""
@@ -101,7 +101,7 @@ class Runner:
         source: SourceEvent | None = None,
     ) -> RedriveBatch:
         """Process records from the parking lot."""
-        from shardlane.redrive_batch import RedriveBatch
+        from shardlane.batch.redrive_batch import RedriveBatch
 
         records = EventRecords.of(claimed)
         batch = RedriveBatch(

@@ -16,11 +16,11 @@ from contextlib import suppress
 from math import isinf
 from typing import Any, Final, TypeVar
 
-from shardlane.batch import Batch
+from shardlane.batch.state import Batch
+from shardlane.batch.timer import HandlerInterrupted, Timer
 from shardlane.calls import Call, current_trace, failure, finished
 from shardlane.errors import BadRecord, ShardlaneError
 from shardlane.record import Record
-from shardlane.timer import HandlerInterrupted, Timer
 
 T = TypeVar("T")
 

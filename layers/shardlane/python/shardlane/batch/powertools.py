@@ -8,7 +8,7 @@ from typing import Any
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
 from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
 
-from shardlane.batch import Batch
+from shardlane.batch.state import Batch
 from shardlane.outcome import BatchOutcome
 
 

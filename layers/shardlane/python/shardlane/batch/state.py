@@ -13,7 +13,10 @@ from functools import cached_property
 from math import isinf
 from typing import TYPE_CHECKING, Any
 
-from shardlane.bulk import ISOLATE_AFTER_S, BulkSizes
+from shardlane.batch.bulk import ISOLATE_AFTER_S, BulkSizes
+from shardlane.batch.event import EventRecords
+from shardlane.batch.schedule import Schedule
+from shardlane.batch.source_event import SourceEvent
 from shardlane.clock import Clock, Deadline
 from shardlane.credit import Credit
 from shardlane.errors import (
@@ -23,13 +26,10 @@ from shardlane.errors import (
     ProcessCrashed,
     StoreUnavailable,
 )
-from shardlane.event import EventRecords
 from shardlane.outcome import BatchOutcome, Failure
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
-from shardlane.schedule import Schedule
 from shardlane.settlement import Settlement
-from shardlane.source_event import SourceEvent
 from shardlane.tracebacks import reason_of
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any, Final
 
+from shardlane.batch.event import EventRecords, marker_of
 from shardlane.errors import BadRecord
-from shardlane.event import EventRecords, marker_of
 from shardlane.record import OURS, RawRecord, Record
 
 SOURCE: Final = "source"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from shardlane.batch import Batch
+from shardlane.batch.event import EventRecords
+from shardlane.batch.state import Batch
 from shardlane.errors import HandlerTimeout
-from shardlane.event import EventRecords
 from shardlane.parking.hold import BulkCallFailed
 from shardlane.policy import Action, Drop, Policies, Verdict
 from shardlane.record import Record

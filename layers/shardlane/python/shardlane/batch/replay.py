@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-from shardlane.event import AGGREGATE_BASE64, EventRecords, marker_of
+from shardlane.batch.event import AGGREGATE_BASE64, EventRecords, marker_of
+from shardlane.batch.source_event import SOURCE, data_of, with_kinesis
 from shardlane.parking.hold import FunctionError
 from shardlane.policy import Drop, Policies
 from shardlane.record import OURS, Record
-from shardlane.source_event import SOURCE, data_of, with_kinesis
 
 Results = dict[int, Exception | None]
 """The error, or None for a success, by index in the claim. Records not started are absent."""
