@@ -19,6 +19,9 @@ from tests.stacks.cloud_assembly import synthesized_once
 if threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# An exported endpoint would take precedence over moto and the local services.
+os.environ.pop("AWS_ENDPOINT_URL", None)
+
 # Each session of boto3 reads the SDK's data anew, for 0.3 s of CPU, and hundreds of tests make one.
 botocore.session.create_loader = cache(botocore.session.create_loader)
 
