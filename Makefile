@@ -55,7 +55,7 @@ format: setup ## Format the code, apply lint fixes and regenerate the CLI refere
 	@$(BIN)/python tools/cli_reference.py
 
 lock: setup ## Update the pinned dependencies in requirements.txt
-	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab \
+	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab --extra prometheus \
 	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
 
