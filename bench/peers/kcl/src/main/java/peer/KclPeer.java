@@ -17,6 +17,7 @@ import software.amazon.kinesis.common.InitialPositionInStream;
 import software.amazon.kinesis.common.InitialPositionInStreamExtended;
 import software.amazon.kinesis.common.KinesisClientUtil;
 import software.amazon.kinesis.coordinator.Scheduler;
+import software.amazon.kinesis.leases.LeaseManagementConfig;
 import software.amazon.kinesis.metrics.NullMetricsFactory;
 import software.amazon.kinesis.processor.SingleStreamTracker;
 import software.amazon.kinesis.retrieval.RetrievalSpecificConfig;
@@ -92,11 +93,13 @@ public final class KclPeer {
                         at(CloudWatchAsyncClient.builder(), dynamodbEndpoint).build(),
                         UUID.randomUUID().toString(),
                         () -> new Processor(seen));
+        // With worker metrics, the KCL probes the EC2 instance metadata service at startup.
+        LeaseManagementConfig leases = configs.leaseManagementConfig();
+        leases.workerUtilizationAwareAssignmentConfig().disableWorkerMetrics(true);
         return new Scheduler(
                 configs.checkpointConfig(),
                 configs.coordinatorConfig().parentShardPollIntervalMillis(500),
-                configs.leaseManagementConfig()
-                        .failoverTimeMillis(5_000)
+                leases.failoverTimeMillis(5_000)
                         .leaseAssignmentIntervalMillis(2_000L)
                         .shardSyncIntervalMillis(5_000)
                         .initialPositionInStream(horizon()),
