@@ -35,6 +35,7 @@ from shardlane.consumer.parked_keys import ParkedKeyCache
 from shardlane.consumer.polling import Pace
 from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 from shardlane.consumer.reader import StartingPosition
+from shardlane.consumer.shard_reader import ShardReader
 from shardlane.consumer.shard_sync import ShardSync
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import LostOwnership
@@ -165,7 +166,7 @@ def children_do_not_wait(patch: pytest.MonkeyPatch) -> None:
 def checkpoints_forget_the_place_in_an_aggregate(patch: pytest.MonkeyPatch) -> None:
     """After a crash within an aggregate, the rest of it is skipped."""
 
-    new_reading = shard_consumer.ShardConsumer._new_reading
+    new_reading = ShardReader._new_reading
 
     def skipping(self: Any) -> ShardProgress:
         reading = new_reading(self)
@@ -173,7 +174,7 @@ def checkpoints_forget_the_place_in_an_aggregate(patch: pytest.MonkeyPatch) -> N
             reading.skip_through = (reading.skip_through[0], 1_000)
         return reading
 
-    patch.setattr(shard_consumer.ShardConsumer, "_new_reading", skipping)
+    patch.setattr(ShardReader, "_new_reading", skipping)
 
 
 def everyone_else_is_dead(patch: pytest.MonkeyPatch) -> None:
@@ -184,14 +185,11 @@ def everyone_else_is_dead(patch: pytest.MonkeyPatch) -> None:
 def a_seek_keeps_the_old_generation(patch: pytest.MonkeyPatch) -> None:
     """Acknowledgements from before a seek still move the checkpoint."""
 
-    def reopen(self: Any, seek: Any) -> None:
-        self._stop_reading()
-        self.position = StartingPosition.of(self._held.lease)
-        self._start_reading()
-        self._seek = None
-        seek.done.set_result(True)
+    def reopen(self: Any) -> None:
+        self.stop()
+        self.position = StartingPosition.of(self.held.lease)
 
-    patch.setattr(shard_consumer.ShardConsumer, "_reopen", reopen)
+    patch.setattr(ShardReader, "reopen", reopen)
 
 
 def reads_without_a_pace(patch: pytest.MonkeyPatch) -> None:

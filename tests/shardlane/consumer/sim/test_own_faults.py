@@ -20,6 +20,7 @@ from shardlane.consumer.polling import PollingReader
 from shardlane.consumer.prefetch import PrefetchBudget
 from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.shard_consumer import ShardConsumer
+from shardlane.consumer.shard_reader import ShardReader
 from shardlane.policy import FailurePolicy
 from shardlane.record import Record
 from tests.shardlane.consumer.sim.aggregates import aggregated
@@ -30,7 +31,7 @@ RECORDS = 120
 
 STEPS: tuple[tuple[Any, str], ...] = (
     (PollingReader, "_take"),
-    (ShardConsumer, "offer"),
+    (ShardReader, "offer"),
     (Channel, "offer"),
     (Admission, "fill"),
     (Admission, "_admit"),

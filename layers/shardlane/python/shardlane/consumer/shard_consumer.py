@@ -1,21 +1,19 @@
-"""A shard whose lease this process holds, from the taking of the lease to its end.
+"""Writes the lease of one shard, from taking it until it is released or lost.
 
-``run`` does it all: a reader asks Kinesis for records whenever the channel has room, workers take
-them from there and settle them, the watermark follows what is settled, and ``run`` writes it into
-the lease as its checkpoint.
+A ``ShardReader`` feeds the shard into the channel, where workers settle its records. ``run`` stores
+the resulting watermark in the lease as its checkpoint.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
 from shardlane.consumer.channel import Channel
-from shardlane.consumer.errors import KinesisRefused
 from shardlane.consumer.leases import (
     ENDED,
     Answer,
@@ -25,24 +23,17 @@ from shardlane.consumer.leases import (
     Unknown,
     WriteResult,
 )
-from shardlane.consumer.lineage import Shard
-from shardlane.consumer.progress import ServiceRecord, ShardProgress
-from shardlane.consumer.reader import Read, ShardMissing, StartingPosition
-from shardlane.consumer.retention import GapDetector
+from shardlane.consumer.progress import ShardProgress
+from shardlane.consumer.reader import Read
+from shardlane.consumer.shard_reader import ShardReader
 from shardlane.consumer.shard_sync import ShardSync
-from shardlane.consumer.stall import HangGuard, StallGuard
 from shardlane.consumer.stats import Counters, ShardStats
-from shardlane.consumer.threads import Signal, loop_caller
+from shardlane.consumer.threads import Signal
 
 _log = logging.getLogger(__name__)
 
-_CAUGHT_UP_STEP_MS = 60_000
-"""A renewal updates the lease's ``caught_up_ms`` once it is this far out of date."""
-_RECHECK_ROOM_S = 30.0
 _REPEAT_S = 0.2
 """An unknown write is repeated after a random part of this."""
-_LOOK_AGAIN_S = 1.0
-"""Before a shard that the service does not know, but lists, is read again."""
 TIMER_SLACK_S = 0.0001
 """A timer may fire a rounding error early; what is due must be due when it is looked at."""
 
@@ -66,9 +57,10 @@ class _Seek:
 
 @dataclass(eq=False, kw_only=True)
 class ShardConsumer:
-    """One task reads, one writes the lease. Renewal and checkpoint are the same write, for both
-    move the counter; and the one who writes waits for nothing but its own writes: a full channel
-    or a slow handler never keeps it from renewing."""
+    """Renews and checkpoints a lease in the same write.
+
+    It waits only for its own writes, so a full channel or a slow handler never delays a renewal.
+    """
 
     held: HeldLease
     sync: ShardSync
@@ -83,17 +75,11 @@ class ShardConsumer:
     """How long a record may wait for its batch to fill."""
 
     def __post_init__(self) -> None:
-        self.position = StartingPosition.of(self.held.lease)
-        """Where to read on: after what was offered last."""
         self._timings = self.sync.timings
         self._clock_s = asyncio.get_running_loop().time
         self._for_writer = Signal()
-        self._for_reader = Signal()
-        self._reader: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         """What the reader has failed with for good."""
-        self._children: frozenset[str] | None = None
-        """The shard has ended, all of it is settled, and its children have leases."""
         self._seek: _Seek | None = None
         self._is_over = False
         """Nobody writes any more: what waits for a write would wait for ever."""
@@ -103,13 +89,21 @@ class ShardConsumer:
         self._checkpoint_s = self.held.renewed_s
         """When a checkpoint was written last; the owner before may have written one just then."""
         self._confirmations: list[tuple[float, asyncio.Future[None]]] = []
-        self._stall = StallGuard(self._clock_s())
-        self._hang = HangGuard(self.batch_wait_s)
-        self._waiting_for: Callable[[], str] | None = None
-        """Describes what the reader is waiting for, unless that is Kinesis."""
-        self._gaps = GapDetector(self.held.lease)
-        self._behind_ms = 0
-        self.reading = self._new_reading()
+        self._reader = ShardReader(
+            held=self.held,
+            sync=self.sync,
+            channel=self.channel,
+            read_shard=self.read_shard,
+            learn_parked_keys=self.learn_parked_keys,
+            confirm_lease=self.confirm,
+            wake_writer=self._for_writer.set,
+            counters=self.counters,
+            batch_wait_s=self.batch_wait_s,
+        )
+
+    @property
+    def reading(self) -> ShardProgress:
+        return self._reader.reading
 
     @property
     def shard_id(self) -> str:
@@ -117,7 +111,7 @@ class ShardConsumer:
 
     async def run(self) -> ShutdownReason:
         """Returns how the lease ended. Raises what the reader raises, after giving the lease up."""
-        self._start_reading()
+        self._reader.start()
         reason = ShutdownReason.LEASE_LOST
         try:
             while True:
@@ -125,7 +119,7 @@ class ShardConsumer:
                 now_s = self._clock_s()
                 if self.reading.lost or now_s >= self.held.deadline_s:
                     return self._lost("it was not renewed in time")
-                self._warn_if_stalled(now_s)
+                self._reader.warn_if_stalled(now_s)
                 change = self._next_change(now_s)
                 if change is None:
                     await self._for_writer.wait(self._wake_s())
@@ -142,14 +136,14 @@ class ShardConsumer:
         """Stops reading, finishes what has started, and gives the lease up."""
         if self._drain_until_s is None:
             self._drain_until_s = self._clock_s() + self._timings.drain_s
-            self._stop_reading()
+            self._reader.stop()
             self.channel.halt(self.reading)
             self._for_writer.set()
 
     async def seek(self, checkpoint: Checkpoint, start_ms: int | None) -> bool:
         """Moves to another position; returns once that is written, False if the lease is over
         and nothing was moved."""
-        if self._is_over or self._drain_until_s is not None or self._children is not None:
+        if self._is_over or self._drain_until_s is not None or self._reader.children is not None:
             return False
         if self._seek is not None:
             self._seek.done.set_result(False)
@@ -157,74 +151,6 @@ class ShardConsumer:
         self._seek = _Seek(Change(checkpoint=checkpoint, start_ms=start_ms, seek_ms=now_ms))
         self._for_writer.set()
         return await asyncio.shield(self._seek.done)  # The write may already be under way.
-
-    # --- reading ----------------------------------------------------------------------------
-
-    async def _read(self) -> None:
-        """Reads to the end of the shard, waits until all of it is settled, and makes sure that
-        its children have leases: only then may SHARD_END be written."""
-        reading, children = self.reading, tuple[Shard, ...]()
-        self._waiting_for = lambda: "waiting for the parking table"
-        await self.learn_parked_keys()  # an earlier owner may have parked some
-        self._waiting_for = None
-        while isinstance(end := await self.read_shard(self), ShardMissing):
-            if await self.sync.is_gone(self.shard_id):
-                self._report_gap(f"the shard expired before it was finished ({end.why})")
-                break
-            await asyncio.sleep(_LOOK_AGAIN_S)
-        else:
-            children = end.children
-        self.channel.end(reading)
-        self._waiting_for = lambda: f"the shard has ended, but its children wait: {self._backlog()}"
-        while not self.channel.has_ended(reading):
-            await self._for_reader.wait()
-        self._waiting_for = lambda: "creating the leases of its child shards"
-        self._children = await self.sync.with_leases(self.held.lease, children)
-
-    async def room(self, expected_bytes: int = 0) -> None:
-        """Waits, for as long as it takes, until more may be read, which may bring so much."""
-        while not self.channel.has_room(self.reading, expected_bytes):
-            self._waiting_for = self._back_pressure
-            await self._for_reader.wait(self._clock_s() + _RECHECK_ROOM_S)
-        self._waiting_for = None
-
-    def offer(self, records: Sequence[ServiceRecord], behind_ms: int) -> int:
-        """Takes over what an answer brought; reading goes on after it from now on. Returns how
-        many bytes it was."""
-        size_bytes = sum([len(each["Data"]) for each in records])
-        self._stall.read_succeeded(self._clock_s())
-        self._behind_ms = behind_ms
-        now_ms = self.sync.caller.kinesis.service_ms()
-        if self._gaps.found_gap(records, behind_ms, now_ms, self.sync.stream.retention_ms):
-            self._report_gap(f"the position ({self.position}) is older than the retention period")
-        self.counters.reads += 1
-        self.counters.bytes_read += size_bytes
-        self.channel.offer(self.reading, records, size_bytes)
-        if records:
-            self.counters.records_read += len(records)
-            self.position = StartingPosition.after(records[-1]["SequenceNumber"])
-        return size_bytes
-
-    def next_read_planned(self, due_s: float) -> None:
-        self._stall.next_read_planned(due_s)
-
-    def read_failed(self, reason: str) -> None:
-        self._stall.error = reason
-        self.channel.offer(self.reading, (), 0)
-
-    def refused_position(self, refusal: KinesisRefused) -> None:
-        """The service calls the position invalid. Raises ``refusal`` if it has no business to."""
-        if self.position.number is None:
-            if self.position.at_ms is None:
-                raise refusal
-            # By the service's clock it lies ahead: then the time will come.
-            _log.warning("%s: cannot start yet: %s", self.shard_id, refusal)
-            return
-        # Older than what is left, or never there: read what there is, and never skip to LATEST.
-        self._report_gap(f"Kinesis rejected the position {self.position} ({refusal})")
-        self._gaps.restart()
-        self.position = StartingPosition.horizon()
-        self.channel.stop_skipping(self.reading)
 
     async def confirm(self, since_s: float) -> None:
         """Waits for a write to the lease that was sent at or after a time, and succeeded."""
@@ -234,39 +160,11 @@ class ShardConsumer:
             self._for_writer.set()
             await written
 
-    def _new_reading(self) -> ShardProgress:
-        checkpoint, hash_range = self.held.lease.checkpoint, self.held.lease.hash_range
-        reading = ShardProgress(
-            stream=self.sync.stream.name,
-            shard_id=self.shard_id,
-            fence=self.held.fence,
-            skip_through=(int(checkpoint.value), checkpoint.sub) if checkpoint.is_number else None,
-            hash_range=None if hash_range is None else (int(hash_range[0]), int(hash_range[1])),
-        )
-        reading.deadline_s = self.held.deadline_s
-        reading.notify = loop_caller(asyncio.get_running_loop())(self._look_again)
-        return reading
-
-    def _look_again(self) -> None:
-        self._for_reader.set()
-        self._for_writer.set()
-
-    def _start_reading(self) -> None:
-        self._reader = asyncio.create_task(self._read())
-        self._reader.add_done_callback(lambda _: self._for_writer.set())
-
-    def _stop_reading(self) -> None:
-        if self._reader is not None:
-            self._reader.cancel()
-
     def _notice_failure(self) -> None:
-        """A reader that has failed for good: what has started is finished, and the lease is given
-        up, before ``run`` raises why."""
-        reader = self._reader
-        if self._failure is None and reader is not None and reader.done():
-            self._failure = None if reader.cancelled() else reader.exception()
-            if self._failure is not None:
-                self.drain()
+        """After a permanent read error, drain and release the lease before ``run`` raises it."""
+        if self._failure is None and (error := self._reader.failure) is not None:
+            self._failure = error
+            self.drain()
 
     # --- the lease --------------------------------------------------------------------------
 
@@ -276,8 +174,8 @@ class ShardConsumer:
             return None
         if self._seek is not None:
             return self._seek.change
-        if self._children is not None:
-            return self._last_change(ENDED, self._children)
+        if self._reader.children is not None:
+            return self._last_change(ENDED, self._reader.children)
         if self._drain_until_s is not None and (
             self.channel.is_idle(self.reading) or now_s >= self._drain_until_s
         ):
@@ -296,16 +194,8 @@ class ShardConsumer:
         if not asked and now_s < self.held.due_s(moved=checkpoint is not None):
             return None
         if checkpoint is None or now_s < self._checkpoint_s + self._timings.checkpoint_s:
-            return Change(caught_up_ms=None if checkpoint else self._caught_up_ms())
+            return Change(caught_up_ms=None if checkpoint else self._reader.caught_up_ms())
         return Change(checkpoint=checkpoint)
-
-    def _caught_up_ms(self) -> int | None:
-        """A newer time to store, if the lease's checkpoint covers everything that was read."""
-        lease, read_ms = self.held.lease, self._gaps.read_through_ms
-        if read_ms is None or read_ms < (lease.caught_up_ms or 0) + _CAUGHT_UP_STEP_MS:
-            return None
-        is_covered = self._gaps.last_number in (None, lease.checkpoint.value)
-        return int(read_ms) if is_covered and not self.reading.unsettled else None
 
     def _moved_to(self) -> Checkpoint | None:
         """The watermark, if the lease does not say it yet; else the channel tells when it moves."""
@@ -314,7 +204,7 @@ class ShardConsumer:
 
     def _wake_s(self) -> float:
         times = [self.held.deadline_s, self.held.due_s(moved=self._moved_to() is not None)]
-        times.append(self._stall.warning_due_s)
+        times.append(self._reader.warning_due_s)
         if self._drain_until_s is not None:
             times.append(self._drain_until_s)
         return max(min(times), self._not_before_s) + TIMER_SLACK_S
@@ -357,15 +247,9 @@ class ShardConsumer:
 
     def _reopen(self, seek: _Seek) -> None:
         """After the new position is written: what the old reading still settles moves nothing."""
-        self._stop_reading()
-        self.channel.close(self.reading)
-        self._children = None  # the end that was reached is to be reached again
-        self._gaps = GapDetector(self.held.lease)
-        self._gaps.restart()
-        self.position = StartingPosition.of(self.held.lease)
-        self.reading = self._new_reading()
+        self._reader.reopen()
         if self._drain_until_s is None:
-            self._start_reading()
+            self._reader.start()
         else:  # the lease is given up at the new position; nothing is read from there any more
             self.channel.halt(self.reading)
         self._seek = None
@@ -409,56 +293,23 @@ class ShardConsumer:
 
     def _end(self, *, lost: bool) -> None:
         self._is_over = True
-        self._stop_reading()
+        self._reader.stop()
         self.channel.close(self.reading, lost=lost)
         if lost:
             self.abandon(self.reading)
         if self._seek is not None and not self._seek.done.done():
             self._seek.done.set_result(False)
 
-    # --- how it is doing --------------------------------------------------------------------
-
-    def _report_gap(self, cause: str) -> None:
-        self.counters.gaps += 1
-        _log.error(
-            "%s: records may have been lost: %s; continuing with the oldest available record",
-            self.shard_id,
-            cause,
-        )
-
-    def _warn_if_stalled(self, now_s: float) -> None:
-        if self._stall.take_warning(now_s) and (reason := self._stall_reason(now_s)):
-            idle_s = now_s - self._stall.read_s
-            _log.warning("%s: no successful read for %.0f s: %s", self.shard_id, idle_s, reason)
-        if reason := self._hang.take_warning(self.reading.oldest, now_s):
-            _log.warning("%s: %s", self.shard_id, reason)
-
-    def _stall_reason(self, now_s: float) -> str | None:
-        if self._drain_until_s is not None or not self._stall.is_stalled(now_s):
-            return None
-        if self._waiting_for is not None:
-            return self._waiting_for()
-        return self._stall.error or "waiting for a response from Kinesis"
-
-    def _back_pressure(self) -> str:
-        return f"back-pressure: {self.channel.wait_reason(self.reading)}; {self._backlog()}"
-
-    def _backlog(self) -> str:
-        oldest = self.reading.oldest
-        first = "" if oldest is None else f", starting at {oldest.sequence_number}"
-        return f"{self.reading.unsettled} unsettled records{first}"
-
     def stats(self, now_s: float, wall_ms: float, patience_s: float) -> ShardStats:
         """``patience_s``: an answer older than this counts as lag, for no read succeeds then."""
         reading, held = self.reading, self.held
         oldest, checkpoint = reading.oldest, held.lease.checkpoint
-        unanswered_s = now_s - self._stall.read_s
-        read_lag_ms = self._behind_ms + (unanswered_s * 1000 if unanswered_s > patience_s else 0.0)
+        read_lag_ms = self._reader.lag_ms(now_s, patience_s)
         is_behind = reading.unsettled > 0 or reading.mark not in (None, checkpoint.place)
         return ShardStats(
             shard_id=self.shard_id,
             lag_ms=max(0.0, 0.0 if oldest is None else wall_ms - oldest.arrival_ms, read_lag_ms),
-            behind_ms=self._behind_ms,
+            behind_ms=self._reader.behind_ms,
             oldest_sequence_number=None if oldest is None else oldest.sequence_number,
             oldest_key=None if oldest is None else oldest.partition_key,
             unsettled=reading.unsettled,
@@ -467,5 +318,5 @@ class ShardConsumer:
             checkpoint=checkpoint.value,
             checkpoint_age_ms=(now_s - self._checkpoint_s) * 1000 if is_behind else 0.0,
             renewed_ms=(now_s - held.renewed_s) * 1000,
-            stall_reason=self._stall_reason(now_s) or self._hang.reason(oldest, now_s),
+            stall_reason=self._reader.stall_reason(now_s),
         )
