@@ -5,29 +5,27 @@ from __future__ import annotations
 import logging
 import os
 import random
-import threading
 from collections.abc import Callable, Iterable
-from contextvars import ContextVar
-from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
 from shardlane.batch.bulk import MAX_BULK_SIZE
-from shardlane.batch.event import EventRecords, asks_for_redrive, is_redrive
+from shardlane.batch.entrypoint import Entrypoint, FunctionCall
+from shardlane.batch.event import EventRecords, asks_for_redrive
 from shardlane.batch.executors import MAX_WORKERS
-from shardlane.batch.powertools import Processed
+from shardlane.batch.powertools import PerThread, Processed, per_thread
+from shardlane.batch.redrives import Redrives
 from shardlane.batch.runner import Runner
 from shardlane.batch.source_event import SourceEvent
-from shardlane.batch.state import Batch
 from shardlane.calls import Handler, awaiting_wrapped, is_async
-from shardlane.clock import Clock, SystemClock, remaining_ms
-from shardlane.errors import ParkingError, ShardlaneError
+from shardlane.clock import Clock, SystemClock
+from shardlane.errors import ShardlaneError
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import FailurePolicy, OnFailure, Policies
 from shardlane.record import RawRecord, Record, powertools_classes
 from shardlane.telemetry import BatchMetrics, log_outcome
-from shardlane.validation import check_callable, check_integer, check_number, env_flag, invalid
+from shardlane.validation import check_integer, check_number, env_flag, invalid
 
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
@@ -39,47 +37,6 @@ if TYPE_CHECKING:
     from shardlane.telemetry import FailureLogger
 
 powertools_classes()  # makes isinstance(record, KinesisStreamRecord) true
-
-
-class _Invocation(Processed):
-    """The input and the results of one batch."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.records: list[RawRecord] | None = None
-        self.handler: Any = None
-        self.lambda_context: Any = None
-        self.outcome: BatchOutcome | None = None
-        self.batch_response: Any = {"batchItemFailures": []}
-
-    def is_overruled_by(self, response: Any) -> bool:
-        """Whether the function reported failures of its own, such as a failed write."""
-        reported = response.get("batchItemFailures") if isinstance(response, dict) else None
-        first = self.outcome and self.outcome.first_unsettled
-        return bool(reported) and reported != [{"itemIdentifier": first}]
-
-
-class _Local(threading.local):
-    def __init__(self) -> None:
-        self.invocation = _Invocation()
-
-
-class _FunctionCall(NamedTuple):
-    """What ``entrypoint`` shares with ``process`` while the function runs."""
-
-    source: SourceEvent
-    context: Any
-    replay: Replay | None
-    batches: dict[Batch, float]
-    """Each batch that was processed, with its duration in seconds."""
-
-
-def _per_thread(name: str) -> Any:
-    """An attribute of Powertools' processor, kept separately for each calling thread."""
-    return property(
-        lambda self: getattr(self._local.invocation, name),
-        lambda self, value: setattr(self._local.invocation, name, value),
-    )
 
 
 class KeyedBatchProcessor(BasePartialBatchProcessor):
@@ -126,13 +83,13 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         ```
     """
 
-    records = _per_thread("records")
-    lambda_context = _per_thread("lambda_context")
-    handler = _per_thread("handler")
-    success_messages = _per_thread("success_messages")
-    fail_messages = _per_thread("fail_messages")
-    exceptions = _per_thread("exceptions")
-    batch_response = _per_thread("batch_response")
+    records = per_thread("records")
+    lambda_context = per_thread("lambda_context")
+    handler = per_thread("handler")
+    success_messages = per_thread("success_messages")
+    fail_messages = per_thread("fail_messages")
+    exceptions = per_thread("exceptions")
+    batch_response = per_thread("batch_response")
 
     def __init__(
         self,
@@ -152,7 +109,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         clock: Clock | None = None,
         draw: Callable[[], float] = random.random,
     ) -> None:
-        self._local = _Local()
+        self._local = PerThread()
         super().__init__(event_type, raise_on_entire_batch_failure=raise_on_entire_batch_failure)
         if event_type is not EventType.KinesisDataStreams:
             raise invalid("event_type", "EventType.KinesisDataStreams", event_type)
@@ -177,7 +134,8 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         )
         self._log_keys = log_keys
         self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
-        self._function_call: ContextVar[_FunctionCall] = ContextVar("shardlane.function_call")
+        self._redrives = Redrives(self._runner, self._failure_logger, lambda: self.metrics)
+        self._entrypoint = Entrypoint(self._runner, self._redrives, self._local)
         self.metrics: BatchMetrics | None = None
         """Publishes the metrics of each batch. Set with a parking lot or a latency metric."""
         if (lot := self._runner.policies.lot) is not None:
@@ -200,40 +158,12 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         Raises:
             SettingsError: ``function`` is not a synchronous function.
         """
-        if is_async(check_callable("entrypoint", function)):
-            raise invalid("entrypoint", "a synchronous Lambda function handler", function)
-
-        @wraps(function)
-        def lambda_handler(event: Any, context: Any = None, *args: Any, **kwargs: Any) -> Any:
-            batches: dict[Batch, float] = {}
-
-            def call(event: Any, replay: Replay | None = None) -> Any:
-                shared = _FunctionCall(SourceEvent(event), context, replay, batches)
-                token = self._function_call.set(shared)
-                try:
-                    return function(event, context, *args, **kwargs)
-                finally:
-                    self._function_call.reset(token)
-
-            if is_redrive(event):
-                return self._replay(self._open_redrive(event["Records"], context), call)
-            started_s = self._runner.clock.monotonic_s()
-            response = call(event)
-            own_s = self._runner.clock.monotonic_s() - started_s - sum(batches.values())
-            invocation = self._local.invocation
-            if not invocation.is_overruled_by(response):
-                for batch in batches:
-                    batch.release_holds()
-                    self._drain(batch, context, lambda run: self._replay(run, call), own_s)
-                self._local.invocation = invocation
-            return response
-
-        return lambda_handler
+        return self._entrypoint.wrap(function)
 
     def __call__(
         self, records: Iterable[RawRecord], handler: Handler, lambda_context: Any = None
     ) -> Self:
-        invocation = self._local.invocation = _Invocation()
+        invocation = self._local.invocation = Processed()
         invocation.records, invocation.handler = list(records), handler
         invocation.lambda_context = lambda_context
         return self
@@ -250,7 +180,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             ParkingError: The parking table or its permissions are missing, or a redrive request is
                 invalid or addressed to another consumer.
         """
-        invocation, call = self._local.invocation, self._function_call.get(None)
+        invocation, call = self._local.invocation, self._entrypoint.call.get(None)
         if invocation.records is None:
             raise ShardlaneError("there is no batch to process: use process_partial_response")
         if call is not None and invocation.lambda_context is None:
@@ -258,7 +188,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         if call is not None and call.replay is not None:
             self._process_replay(invocation.records, call.replay, call.source)
         elif asks_for_redrive(invocation.records):
-            run = self._open_redrive(invocation.records, invocation.lambda_context)
+            run = self._redrives.open(invocation.records, invocation.lambda_context)
             invocation.outcome = _NO_BATCH
             invocation.batch_response = self._process_claims(run)
         else:
@@ -293,7 +223,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     # --- records from the stream ----------------------------------------------------------------
 
-    def _process_batch(self, entries: list[RawRecord], call: _FunctionCall | None) -> None:
+    def _process_batch(self, entries: list[RawRecord], call: FunctionCall | None) -> None:
         invocation, clock = self._local.invocation, self._runner.clock
         context, source = invocation.lambda_context, call.source if call else None
         batch = self._runner.run_batch(entries, invocation.handler, context, source)
@@ -310,23 +240,12 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         if self.raise_on_entire_batch_failure and outcome.failed:
             invocation.raise_if_nothing_settled(outcome)
         if call is None:
-            self._drain(batch, context, self._process_claims)
+            self._redrives.drain(batch, context, self._process_claims)
         else:
             call.batches[batch] = clock.monotonic_s() - batch.deadline.start_s
             call.source.is_partly_processed = True
 
     # --- records from the parking lot -----------------------------------------------------------
-
-    def _replay(self, run: Redrive, call: Callable[[Any, Replay], Any]) -> dict[str, Any]:
-        """Send each claim through the decorated function, and commit after it returns."""
-        from shardlane.batch.replay import Delivery
-
-        def invoke(replay: Replay) -> Any:
-            return call(replay.event(), replay)
-
-        while claimed := run.claim():
-            run.commit(Delivery(claimed, invoke, self._runner.policies, run.may_start).run())
-        return run.close()
 
     def _process_replay(
         self, entries: list[RawRecord], replay: Replay, source: SourceEvent
@@ -350,41 +269,6 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             invocation.add(batch, self)
             run.commit(batch.attempted())
         return run.close()
-
-    def _drain(
-        self, batch: Batch, context: Any, redrive: Callable[[Redrive], object], own_s: float = 0.0
-    ) -> None:
-        """Redrive busy keys after their batch, so that they drain faster than they fill.
-
-        ``own_s`` is the time that the function takes outside the processor. It must fit into the
-        second half of the remaining time, because a timeout would repeat the settled batch.
-        """
-        quotas = batch.settlement.drain_quotas()
-        if not quotas or batch.schedule.unsettled():
-            return
-        if batch.clock.monotonic_s() + 2 * own_s >= batch.deadline.stop_s:
-            return
-        from shardlane.parking.invocation import open_drain
-
-        try:
-            redrive(open_drain(quotas, self._runner.policies, **self._redrive_settings(context)))
-        except ParkingError as error:  # the batch is settled, and must not be delivered again
-            self._failure_logger.warning("Could not redrive parked keys after the batch: %s", error)
-
-    def _open_redrive(self, entries: list[RawRecord], context: Any) -> Redrive:
-        from shardlane.parking.invocation import open_redrive
-
-        return open_redrive(entries, self._runner.policies, **self._redrive_settings(context))
-
-    def _redrive_settings(self, context: Any) -> dict[str, Any]:
-        return {
-            "clock": self._runner.clock,
-            "draw": self._runner.draw,
-            "workers": self._runner.workers,
-            "remaining_ms": lambda: remaining_ms(context),
-            "metrics": self.metrics,
-            "logger": self._failure_logger,
-        }
 
     # --- required by Powertools' base class -----------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from itertools import repeat
 from typing import Any
 
@@ -10,16 +11,28 @@ from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingErro
 
 from shardlane.batch.state import Batch
 from shardlane.outcome import BatchOutcome
+from shardlane.record import RawRecord
 
 
 class Processed:
-    """The results of one call of ``process``. A record that was not started has none."""
+    """The input and results of one call of ``process``. Only started records have a result."""
 
     def __init__(self) -> None:
+        self.records: list[RawRecord] | None = None
+        self.handler: Any = None
+        self.lambda_context: Any = None
+        self.outcome: BatchOutcome | None = None
+        self.batch_response: Any = {"batchItemFailures": []}
         self.results: list[tuple[Any, ...]] = []
         self.success_messages: list[Any] = []
         self.fail_messages: list[Any] = []
         self.exceptions: list[Any] = []
+
+    def is_overruled_by(self, response: Any) -> bool:
+        """Whether the function reported failures of its own, such as a failed write."""
+        reported = response.get("batchItemFailures") if isinstance(response, dict) else None
+        first = self.outcome and self.outcome.first_unsettled
+        return bool(reported) and reported != [{"itemIdentifier": first}]
 
     def add(self, batch: Batch, processor: BasePartialBatchProcessor) -> None:
         """Add a finished batch, calling the hooks that a subclass of the processor overrides."""
@@ -62,6 +75,21 @@ class Processed:
             self.fail_messages.append(record)
             self.exceptions.append(info)
         self.results.append(returned or ("fail", _describe(error), record))
+
+
+class PerThread(threading.local):
+    """The batch that each calling thread passed to the processor last."""
+
+    def __init__(self) -> None:
+        self.invocation = Processed()
+
+
+def per_thread(name: str) -> Any:
+    """An attribute of Powertools' processor, kept separately for each calling thread."""
+    return property(
+        lambda self: getattr(self._local.invocation, name),
+        lambda self, value: setattr(self._local.invocation, name, value),
+    )
 
 
 def _has_hooks(processor: type[BasePartialBatchProcessor]) -> bool:
