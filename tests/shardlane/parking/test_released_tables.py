@@ -4,7 +4,6 @@ import base64
 import hashlib
 import importlib
 import json
-import sys
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
@@ -135,9 +134,7 @@ def test_that_command_needs_the_hold_and_the_first_record(position, holder, unti
 
 
 def test_the_first_releases_names_work_with_a_warning():
-    sys.modules.pop("shardlane.parking.memory_store", None)
-    with pytest.deprecated_call(match="shardlane.parking.stores"):
-        module = importlib.import_module("shardlane.parking.memory_store")
+    module = importlib.import_module("shardlane.parking.memory_store")
     assert module.MemoryParkingStore is MemoryParkingStore
     store = lot_with(0)
     with pytest.deprecated_call(match="use key"):

@@ -1,0 +1,158 @@
+"""The contract of a parking store.
+
+Every method is one strongly consistent read or one write. A conditional write returns whether its
+condition held. Any method may raise ``StoreUnavailable``, after which a write may or may not have
+happened, or ``ParkingError`` if the store is misconfigured.
+
+Two invariants always hold: a parked record has a parked key, and every write that adds records
+increases that key's version.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from enum import Enum
+from typing import Any, NamedTuple, Protocol
+
+from shardlane.parking.keys import Hint, ParkedKey, Tries
+from shardlane.parking.records import Parked
+
+MOST_BEHIND = 50
+"""Records in one transaction. TransactWriteItems accepts at most 100 writes."""
+MAX_TRANSACTION_BYTES = 400_000
+"""Payload bytes in one transaction. Each KB costs two write units, and the partition that holds a
+key's records accepts 1,000 units per second."""
+MAX_LOOKUP_KEYS = 100
+"""Keys in one ``find_keys`` call, which is the limit of BatchGetItem."""
+
+
+class First(Enum):
+    """The result of ``park_first``."""
+
+    PARKED = "parked"
+    ALREADY_PARKED = "already parked"
+    """The record's place is occupied, normally by the same record."""
+    KEY_IS_PARKED = "key is parked"
+    """Another writer parked the key, so the record must be parked behind."""
+    NOT_OWNER = "not owner"
+    """Another worker holds the shard's lease."""
+
+
+class Behind(NamedTuple):
+    """The result of ``park_behind``. If a field is set, nothing was written."""
+
+    already_parked: tuple[int, ...] = ()
+    """The indexes of the records whose places are occupied."""
+    lifted: bool = False
+    """The key is no longer parked, so the records must be handled."""
+    not_owner: bool = False
+
+
+OwnerCheck = Mapping[str, Any]
+"""A ``ConditionCheck`` of TransactWriteItems on the lease of the caller's shard. Lambda has no
+leases and passes None."""
+
+
+class ParkingStore(Protocol):
+    """Keys are identified by the consumer and the key's hash."""
+
+    blocking: bool
+    """Whether a call can take so long that it must not run on an event loop."""
+
+    # Reading
+
+    def keys(self, consumer: str, limit: int | None = None, after: str = "") -> list[ParkedKey]:
+        """Return parked keys in hash order, starting after a hash or a hash prefix."""
+
+    def key(self, consumer: str, hash_: str) -> ParkedKey | None:
+        """Return one key, or None if it is not parked."""
+
+    def find_keys(self, consumer: str, hashes: Sequence[str]) -> dict[str, ParkedKey | None]:
+        """Read up to ``MAX_LOOKUP_KEYS`` distinct keys. The result covers at least one hash; the
+        caller requests the omitted ones again."""
+
+    def count_keys(self, consumer: str, limit: int | None = None) -> int:
+        """Count parked keys, up to ``limit``."""
+
+    def parked(
+        self,
+        consumer: str,
+        hash_: str,
+        most: int | None = None,
+        after: str = "",
+        max_bytes: float = math.inf,
+    ) -> list[Parked]:
+        """Return a key's records in order, starting after a ``place``. The result may include
+        only part of a concurrent transaction, and may end once its ``data`` reaches ``max_bytes``.
+        """
+
+    def depth(self, consumer: str, hash_: str) -> int:
+        """Count a key's records."""
+
+    def occupant(self, record: Parked) -> Parked | None:
+        """Return the stored record that has the same key and place."""
+
+    def payload(self, record: Parked) -> bytes:
+        """Return the record's payload, wherever it is stored."""
+
+    # Parking
+
+    def fitted(self, record: Parked) -> Parked:
+        """Store a large payload separately and return the record that refers to it."""
+
+    def park_first(self, key: ParkedKey, record: Parked, owner: OwnerCheck | None = None) -> First:
+        """Atomically write the record, the key and its hint, unless the record or key exists."""
+
+    def park_behind(
+        self, consumer: str, hash_: str, records: Sequence[Parked], owner: OwnerCheck | None = None
+    ) -> Behind:
+        """Atomically write up to ``MOST_BEHIND`` records and increase the key's version, if the
+        key exists and none of the records does."""
+
+    def count_attempt(self, consumer: str, hash_: str, place: str, token: str) -> int:
+        """Count an unfinished attempt and return the total. A repeated token counts once."""
+
+    def clear_attempts(self, consumer: str, hash_: str, place: str) -> None:
+        """Delete that count."""
+
+    # Redriving
+
+    def acquire(self, key: ParkedKey, holder: str, now_ms: int, until_ms: int) -> ParkedKey | None:
+        """Take the hold, count an attempt and clear ``flowing``, if the hold is free and the key
+        was not tried since it was read. The call is idempotent."""
+
+    def extend(self, key: ParkedKey, until_ms: int) -> ParkedKey | None:
+        """Extend the hold if ``key.holder`` has it, and return the key's current state."""
+
+    def remove(self, *records: Parked) -> bool:
+        """Atomically delete up to ``MOST_BEHIND`` records, if no ``rev`` has changed."""
+
+    def note_failure(self, failed: Parked) -> bool:
+        """Store the record's attempts, reasons and tracebacks, if its ``rev`` is unchanged."""
+
+    def overwrite(self, old: Parked, new: Parked) -> bool:
+        """Replace a record in its place, if its ``rev`` is unchanged. The call is idempotent."""
+
+    def release(self, key: ParkedKey) -> bool:
+        """Release the hold and store ``tries`` and ``flowing``, if ``key.holder`` has it."""
+
+    def lift(self, key: ParkedKey) -> bool:
+        """Delete the key, if ``key.holder`` holds it and its version is unchanged."""
+
+    def reschedule(self, key: ParkedKey, tries: Tries) -> bool:
+        """Store another schedule, if the key was not tried since it was read."""
+
+    # Choosing keys. Losing any of this data only delays a retry.
+
+    def hints(self, consumer: str, level: int, limit: int) -> list[Hint]:
+        """Return the hints of one level: the newest of level 0, otherwise the oldest."""
+
+    def put_hint(self, hint: Hint) -> None: ...
+
+    def delete_hint(self, hint: Hint) -> None: ...
+
+    def sweep_state(self, consumer: str) -> str:
+        """Return the text that the last run saved, or an empty string."""
+
+    def save_sweep_state(self, consumer: str, state: str) -> None: ...
