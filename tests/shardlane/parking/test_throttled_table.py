@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.keys import key_hash
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
 from tests.shardlane.parking.test_dynamodb_parking import cancelled, client_error, items
 from tests.shardlane.parking.test_redrive import Billing, broken
@@ -143,8 +144,9 @@ def test_a_key_beyond_the_first_page_is_found(dynamodb, proxy, batch_gets):
     client = proxy(dynamodb)
     dynamodb.park_first(parked_key(), parked(0))
     (gate,) = [item for item in client.scan(TableName=TABLE)["Items"] if "ver" in item]
-    for number in range(51):
-        other = {"sk": {"S": f"{number:064}"}, "key": {"S": f"other-{number}"}}
+    # The first page of a lot with 5,000 keys, which is too large to list.
+    for key in sorted((f"other-{number}" for number in range(5_000)), key=key_hash)[:51]:
+        other = {"sk": {"S": key_hash(key)}, "key": {"S": key}}
         client.put_item(TableName=TABLE, Item=gate | other)
     billing = Billing(DynamoDBParkingStore(TABLE, client=client))
     records = [entry(position, key) for position, key in enumerate([*"bcde", "alice"], 1)]

@@ -12,6 +12,7 @@ from typing import Any
 
 from shardlane.dynamodb import Item, plain, typed
 from shardlane.parking.keys import Hint, ParkedKey, Tries
+from shardlane.parking.notes import AFTER_MARKERS, BEFORE_MARKERS, Marker
 from shardlane.parking.payloads import LargePayloads
 from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload, inline_bytes
 from shardlane.parking.stores import Behind, First, OwnerCheck
@@ -24,9 +25,24 @@ _HELD = "holder = :holder"
 _SAME_REV = "rev = :rev"
 _SET_TRIES = "tries = :tries, tried_ms = :first, due_ms = :due"
 
+_NEVER_MS = 7_258_118_400_000
+"""The start of the year 2200."""
+_MARKER_AS_KEY = {
+    "key": "shardlane-note-7727103",
+    "reason": "not a key",
+    "ver": 0,
+    "n": 0,
+    "since_ms": _NEVER_MS,
+    "tried_ms": _NEVER_MS,
+    "due_ms": _NEVER_MS,
+}
+"""Earlier releases read every marker as this one key, which is never due, old or resting. They
+cannot change it, because they address a key by its hash. That hash starts with five zeros, so a
+listing that continues after it resumes at the start of the real keys."""
+
 
 class DynamoDBParkingStore:
-    """Implements ``ParkingStore``, which documents each method.
+    """Implements ``ParkingStore`` and ``NoteStore``, which document each method.
 
     Args:
         table: The name or ARN of a table with the string keys ``pk`` and ``sk``.
@@ -43,7 +59,8 @@ class DynamoDBParkingStore:
     # Reading
 
     def keys(self, consumer: str, limit: int | None = None, after: str = "") -> list[ParkedKey]:
-        return [_key_from(item) for item in self._table.query(keys_pk(consumer), limit, after)]
+        items = self._table.query(keys_pk(consumer), limit, after or AFTER_MARKERS)
+        return [_key_or_marker_from(item) for item in items]
 
     def key(self, consumer: str, hash_: str) -> ParkedKey | None:
         item = self._table.get(_key_id(consumer, hash_))
@@ -54,7 +71,7 @@ class DynamoDBParkingStore:
         return {hash_: None if item is None else _key_from(item) for hash_, item in items.items()}
 
     def count_keys(self, consumer: str, limit: int | None = None) -> int:
-        return self._table.count(keys_pk(consumer), limit)
+        return self._table.count(keys_pk(consumer), limit, AFTER_MARKERS)
 
     def parked(
         self,
@@ -204,6 +221,24 @@ class DynamoDBParkingStore:
     def save_sweep_state(self, consumer: str, state: str) -> None:
         self._table.put(_sweep_id(consumer) | typed({"state": state}))
 
+    # Notes
+
+    def write_note(self, consumer: str, marker: Marker, text: bytes) -> None:
+        marker_id, text_id = _note_ids(consumer, marker.name)
+        items = (
+            marker_id | typed(_MARKER_AS_KEY | {"written_ms": marker.written_ms}),
+            text_id | typed({"data": text}),
+        )
+        self._table.transact([("Put", {"Item": item}) for item in items])
+
+    def read_note(self, consumer: str, name: str) -> bytes:
+        _, text_id = _note_ids(consumer, name)
+        item = self._table.get(text_id)
+        return b"" if item is None else bytes(item["data"]["B"])
+
+    def delete_note(self, consumer: str, name: str) -> None:
+        self._table.transact([("Delete", {"Key": each}) for each in _note_ids(consumer, name)])
+
     def _write(self, owner: OwnerCheck | None, writes: list[_Write]) -> tuple[bool, list[bool]]:
         """Return whether the owner check held, and which conditions of ``writes`` were false."""
         checks: list[_Write] = [] if owner is None else [("ConditionCheck", owner)]
@@ -267,6 +302,20 @@ def _attempts_id(consumer: str, hash_: str, place: str) -> Item:
 
 def _sweep_id(consumer: str) -> Item:
     return typed({"pk": f"sweep#{consumer}", "sk": "state"})
+
+
+def _note_ids(consumer: str, name: str) -> tuple[Item, Item]:
+    """Return the primary keys of a note's marker and text. Many shards can time out at once, so
+    each text has its own partition."""
+    text_id = typed({"pk": f"note#{consumer}#{name}", "sk": "text"})
+    return _key_id(consumer, BEFORE_MARKERS + name), text_id
+
+
+def _key_or_marker_from(item: Item) -> Any:
+    sort_key = item["sk"]["S"]
+    if sort_key.startswith(BEFORE_MARKERS):
+        return Marker(sort_key.removeprefix(BEFORE_MARKERS), int(item["written_ms"]["N"]))
+    return _key_from(item)
 
 
 def _key_item(key: ParkedKey) -> Item:

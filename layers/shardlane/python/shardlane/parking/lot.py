@@ -5,13 +5,22 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 from weakref import WeakSet
 
 from shardlane.clock import Clock
 from shardlane.deprecation import renamed_argument, renamed_attribute, warn_deprecated
 from shardlane.errors import SettingsError, StoreUnavailable
 from shardlane.parking.keys import SKEW_MS, ParkedKey, key_hash
+from shardlane.parking.lookup import Lookup as Lookup
+from shardlane.parking.lookup import next_page_size
+from shardlane.parking.notes import (
+    BEFORE_MARKERS,
+    MAX_NAME_LENGTH,
+    MAX_TEXT_BYTES,
+    Marker,
+    NoteStore,
+)
 from shardlane.parking.records import (
     MAX_ITEM_PAYLOAD_BYTES,
     Parked,
@@ -40,6 +49,7 @@ BEHIND = "its key is parked"
 """The stored reason of a record that was parked without an attempt."""
 FIRST_PAGE_KEYS = 50
 """With reasons of the maximum length, this many keys still cost less than 10 read units."""
+MARKER_PAGE_ITEMS = 200
 MIN_SPLIT_BYTES = 25_000
 """A smaller transaction was not throttled because of its size."""
 
@@ -113,25 +123,6 @@ class ParkingLot:
         return self._store
 
 
-@dataclass(slots=True)
-class Lookup:
-    """Parked keys by their order key."""
-
-    keys: dict[str, ParkedKey]
-    truncated: bool
-    """Whether other keys may be parked too."""
-
-    @property
-    def count(self) -> int | None:
-        return None if self.truncated else len(self.keys)
-
-    @property
-    def oldest_ms(self) -> int | None:
-        if self.truncated or not self.keys:
-            return None
-        return min(key.since_ms for key in self.keys.values())
-
-
 class Settled(NamedTuple):
     """The result of parking records behind their key."""
 
@@ -182,6 +173,65 @@ class OpenLot:
     def call(self, method: Callable[..., T], *args: Any) -> T:
         """Call a method of the store, with retries."""
         return self._retries(lambda: method(*args), blocking=self.store.blocking)
+
+    def look_up(self, keys: Iterable[str]) -> Lookup:
+        """Read which of the order keys are parked, and which notes exist. The result may include
+        other parked keys. ``keys`` is consumed only if one page does not hold the whole lot."""
+        found = Lookup({}, truncated=True)
+        cursor = self._list(found, FIRST_PAGE_KEYS + 1, BEFORE_MARKERS if self.has_notes else "")
+        while found.truncated and len(found.keys) <= FIRST_PAGE_KEYS:  # Markers took up room.
+            limit = FIRST_PAGE_KEYS + 1 - len(found.keys) if found.keys else MARKER_PAGE_ITEMS
+            cursor = self._list(found, limit, cursor)
+        hashes = sorted(map(key_hash, set(keys))) if found.truncated else []
+        while found.truncated and (hashes := [each for each in hashes if each > cursor]):
+            limit = next_page_size(found.keys.values(), cursor, len(hashes))
+            if not limit:
+                found.keys.update((key.key, key) for key in self.find_hashes(hashes).values())
+                break
+            cursor = self._list(found, limit, cursor)
+        return found
+
+    def _list(self, found: Lookup, limit: int, after: str) -> str:
+        """Add one page to ``found``, and return the position at which it ends."""
+        page = self.call(self._notes.keys, self.consumer, limit, after)
+        found.truncated = len(page) >= limit
+        for each in page:
+            if isinstance(each, Marker):
+                found.notes[each.name] = each.written_ms
+            else:
+                found.keys[each.key] = each
+        if not page:
+            return after
+        return page[-1].sort_key if isinstance(page[-1], Marker) else page[-1].key_hash
+
+    @property
+    def has_notes(self) -> bool:
+        """Whether the store keeps notes. Otherwise, writing or deleting one has no effect."""
+        return hasattr(self.store, "write_note")
+
+    @property
+    def _notes(self) -> NoteStore:
+        return cast("NoteStore", self.store)
+
+    def write_note(self, name: str, text: str) -> None:
+        """Write or replace a note, in one request."""
+        data = text.encode("utf-8", "surrogatepass")
+        if not 0 < len(name) <= MAX_NAME_LENGTH:
+            raise invalid("a note's name", f"1 to {MAX_NAME_LENGTH} characters", name)
+        if len(data) > MAX_TEXT_BYTES:
+            raise invalid("a note's size", f"at most {MAX_TEXT_BYTES} bytes", len(data))
+        if self.has_notes:
+            marker = Marker(name, round(self.clock.wall_ms()))
+            self.call(self._notes.write_note, self.consumer, marker, data)
+
+    def read_note(self, name: str) -> str:
+        """Return a note's text, or an empty string if there is no such note."""
+        data = self.call(self._notes.read_note, self.consumer, name) if self.has_notes else b""
+        return data.decode("utf-8", "surrogatepass")
+
+    def delete_note(self, name: str) -> None:
+        if self.has_notes:
+            self.call(self._notes.delete_note, self.consumer, name)
 
     def first_page(self, limit: int = FIRST_PAGE_KEYS) -> Lookup:
         """Read the parked keys, unless there are more than ``limit``."""

@@ -7,13 +7,14 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Any
 
 from shardlane.deprecation import warn_deprecated
 from shardlane.errors import ParkingError
 from shardlane.parking.contract import Behind, First, OwnerCheck
 from shardlane.parking.keys import Hint, ParkedKey, Tries
+from shardlane.parking.notes import BEFORE_MARKERS, Marker
 from shardlane.parking.records import Parked
 from shardlane.parking.sorted_map import SortedMap
 
@@ -43,12 +44,14 @@ class MemoryParkingStore:
         self._hints: defaultdict[tuple[str, int], SortedMap[Hint, None]] = defaultdict(SortedMap)
         self._attempts: dict[tuple[str, str, str], set[str]] = {}
         self._sweep_states: dict[str, str] = {}
+        self._notes: defaultdict[str, dict[str, tuple[Marker, bytes]]] = defaultdict(dict)
         self._owns = owns
 
     def keys(self, consumer: str, limit: int | None = None, after: str = "") -> list[ParkedKey]:
         """Return the consumer's parked keys in the order of their hashes."""
         with self._lock:
-            return [self._keys[at] for at in islice(self._ids(consumer, after), limit)]
+            keys = (self._keys[at] for at in self._ids(consumer, after))
+            return list(islice(chain(self._markers(consumer, after), keys), limit))
 
     def key(self, consumer: str, hash_: str) -> ParkedKey | None:
         """Return the parked key with this ``key_hash``, or None."""
@@ -217,6 +220,18 @@ class MemoryParkingStore:
         with self._lock:
             self._sweep_states[consumer] = state
 
+    def write_note(self, consumer: str, marker: Marker, text: bytes) -> None:
+        with self._lock:
+            self._notes[consumer][marker.name] = (marker, text)
+
+    def read_note(self, consumer: str, name: str) -> bytes:
+        with self._lock:
+            return self._notes[consumer].get(name, (None, b""))[1]
+
+    def delete_note(self, consumer: str, name: str) -> None:
+        with self._lock:
+            self._notes[consumer].pop(name, None)
+
     def gate(self, consumer: str, hash_: str) -> ParkedKey | None:
         warn_deprecated("MemoryParkingStore.gate", "key")
         return self.key(consumer, hash_)
@@ -224,6 +239,12 @@ class MemoryParkingStore:
     def gates(self, consumer: str) -> list[ParkedKey]:
         warn_deprecated("MemoryParkingStore.gates", "keys")
         return self.keys(consumer)
+
+    def _markers(self, consumer: str, after: str) -> list[Any]:
+        """Return the markers that ``NoteStore.keys`` includes."""
+        if not after.startswith(BEFORE_MARKERS):
+            return []
+        return sorted(each for each, _ in self._notes[consumer].values() if each.sort_key > after)
 
     def _ids(self, consumer: str, after: str) -> Iterator[_Id]:
         return takewhile(lambda at: at[0] == consumer, self._keys.keys_after((consumer, after)))

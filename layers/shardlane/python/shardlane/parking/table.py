@@ -93,8 +93,8 @@ class Table:
         pages = self.pages(pk, limit, after, ScanIndexForward=ascending)
         return [item for page in pages for item in page["Items"]]
 
-    def count(self, pk: str, limit: int | None = None) -> int:
-        return sum(page["Count"] for page in self.pages(pk, limit, "", Select="COUNT"))
+    def count(self, pk: str, limit: int | None = None, after: str = "") -> int:
+        return sum(page["Count"] for page in self.pages(pk, limit, after, Select="COUNT"))
 
     def put(self, item: Item, condition: str = "", **values: Any) -> bool:
         """Write an item and return whether the condition held."""

@@ -1,0 +1,67 @@
+"""Chooses the cheaper way to learn which keys of a batch are parked.
+
+Getting a key costs one read unit, whether or not it is parked. Listing costs one unit per 4 KB,
+and resolves every key up to the last listed hash. Hashes are uniformly distributed, so that hash
+also indicates how many parked keys remain.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from shardlane.parking.keys import ParkedKey
+
+READ_UNIT_BYTES = 4_096
+_ITEM_BYTES = 106
+"""The size of a key's item without its consumer, key, reason and retry schedule."""
+_SCHEDULE_BYTES = 45
+_STANDARD_ERRORS = 3
+_PAGE_GROWTH = 6
+
+
+@dataclass(slots=True)
+class Lookup:
+    """Parked keys by their order key."""
+
+    keys: dict[str, ParkedKey]
+    truncated: bool
+    """Whether other keys may be parked too."""
+    notes: dict[str, int] = field(default_factory=dict)
+    """When each of the consumer's notes was written, in epoch milliseconds, by its name."""
+
+    @property
+    def count(self) -> int | None:
+        return None if self.truncated else len(self.keys)
+
+    @property
+    def oldest_ms(self) -> int | None:
+        if self.truncated or not self.keys:
+            return None
+        return min(key.since_ms for key in self.keys.values())
+
+
+def estimate_remaining(listed: int, last_hash: str) -> float:
+    """Estimate how many parked keys follow the first ``listed`` ones."""
+    covered = (int(last_hash[:12], 16) + 1) / 16**12
+    return listed * (1 - covered) / covered
+
+
+def next_page_size(listed: Collection[ParkedKey], last_hash: str, unresolved: int) -> int:
+    """Return how many more keys to list, or 0 if getting the ``unresolved`` keys is cheaper."""
+    units_per_key = sum(map(_item_bytes, listed)) / len(listed) / READ_UNIT_BYTES
+    units = estimate_remaining(len(listed), last_hash) * units_per_key
+    error = _STANDARD_ERRORS / math.sqrt(len(listed))
+    if units * (1 - error) >= unresolved:
+        return 0
+    affordable = math.ceil(unresolved / units_per_key)
+    if units * (1 + error) < unresolved:
+        return affordable
+    # The costs are too close to tell apart, so a page wastes little and improves the estimate.
+    return min(affordable, _PAGE_GROWTH * len(listed))
+
+
+def _item_bytes(key: ParkedKey) -> int:
+    text = (key.consumer + key.key + key.reason).encode("utf-8", "surrogatepass")
+    return _ITEM_BYTES + len(text) + (_SCHEDULE_BYTES if key.tries.due_ms else 0)

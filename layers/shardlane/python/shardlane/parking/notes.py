@@ -1,0 +1,46 @@
+"""Notes that a delivery leaves for the next one, which may run in another environment.
+
+A note's text has its own item. A small marker is stored among the consumer's parked keys and
+sorts before them, so the query with which every batch starts also lists the notes.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from shardlane.parking.keys import ParkedKey
+
+MAX_NAME_LENGTH = 120
+MAX_TEXT_BYTES = 350_000
+BEFORE_MARKERS = "#"
+"""The prefix of every marker's sort key."""
+AFTER_MARKERS = "$"
+"""Sorts after every marker and before every hash."""
+
+
+class Marker(NamedTuple):
+    """Shows that a note exists."""
+
+    name: str
+    written_ms: int
+
+    @property
+    def sort_key(self) -> str:
+        return BEFORE_MARKERS + self.name
+
+
+class NoteStore(Protocol):
+    """An optional extension of ``ParkingStore``. Each method is one request."""
+
+    def keys(self, consumer: str, limit: int | None, after: str) -> list[Marker | ParkedKey]:
+        """Like ``ParkingStore.keys``, but start with the markers that follow ``after`` if that is
+        ``BEFORE_MARKERS`` or a marker's sort key."""
+
+    def write_note(self, consumer: str, marker: Marker, text: bytes) -> None:
+        """Atomically write or replace a note and its marker."""
+
+    def read_note(self, consumer: str, name: str) -> bytes:
+        """Return the note's text, which is empty if there is no such note."""
+
+    def delete_note(self, consumer: str, name: str) -> None:
+        """Atomically delete a note and its marker, if they exist."""
