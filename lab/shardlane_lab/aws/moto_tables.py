@@ -1,0 +1,113 @@
+"""Makes the cost of a request to moto's DynamoDB independent of the size of the table.
+
+moto copies the whole table for each action of a transaction, sorts the whole table for each query,
+and keeps every item and copy for its dashboard. Here, moto's own code still validates and executes
+each request, but on a view that contains only the items that the request can reach.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import inspect
+from collections import defaultdict
+from itertools import dropwhile, islice
+from typing import Any
+
+from moto.dynamodb.models import DynamoDBBackend
+from moto.dynamodb.models.dynamo_type import DynamoType, Item
+from moto.dynamodb.models.table import Table
+
+moto_transaction = DynamoDBBackend.transact_write_items
+moto_query = Table.query
+_QUERY_SIGNATURE = inspect.signature(moto_query)
+
+_Key = tuple[DynamoType, DynamoType | None]
+
+
+def install() -> None:
+    """Patch moto in this process. Calling it again has no effect."""
+    for owner, name, replacement in (
+        (DynamoDBBackend, "transact_write_items", _transaction),
+        (Table, "query", _query),
+        (Table, "__new__", staticmethod(_untracked)),
+        (Item, "__new__", staticmethod(_untracked)),
+    ):
+        setattr(owner, name, replacement)
+
+
+def _untracked(cls: type, *_args: Any, **_kwargs: Any) -> Any:
+    return object.__new__(cls)
+
+
+class _View(Table):
+    """A disposable table with the definition of another one, and initially no items."""
+
+    def __init__(self, table: Table) -> None:
+        vars(self).update(vars(table), items=defaultdict(dict))
+
+    def __deepcopy__(self, _memo: object) -> _View:
+        return self  # The view of a failed transaction is discarded, so it needs no backup.
+
+
+def _store(table: Table, key: _Key, item: Item | None) -> None:
+    hash_key, range_key = key
+    items: dict[DynamoType, Any] = table.items if range_key is None else table.items[hash_key]
+    place = hash_key if range_key is None else range_key
+    if item is None:
+        items.pop(place, None)
+    else:
+        items[place] = item
+
+
+def _targets(backend: DynamoDBBackend, actions: list[dict[str, Any]]) -> list[tuple[Table, _Key]]:
+    targets = []
+    for action in actions:
+        # moto rejects an action without a valid table or key when it executes the transaction.
+        with contextlib.suppress(Exception):
+            (request,) = action.values()
+            table = backend.get_table(request["TableName"])
+            key = backend.get_keys_value(table, request.get("Key") or request["Item"])
+            targets.append((table, key))
+    return targets
+
+
+def _transaction(backend: DynamoDBBackend, transact_items: list[dict[str, Any]]) -> None:
+    targets = _targets(backend, transact_items)
+    if any(table.stream_shard is not None for table, _ in targets):
+        moto_transaction(backend, transact_items)  # Only a full copy can undo stream records.
+        return
+    draft = copy.copy(backend)
+    draft.tables = {name: _View(table) for name, table in backend.tables.items()}
+    for table, key in targets:
+        _store(draft.tables[table.name], key, copy.deepcopy(table.get_item(*key)))
+    moto_transaction(draft, transact_items)
+    for action, (table, key) in zip(transact_items, targets, strict=True):
+        if "ConditionCheck" not in action:
+            _store(table, key, draft.tables[table.name].get_item(*key))
+
+
+def _query(table: Table, *args: Any, **kwargs: Any) -> Any:
+    request = _QUERY_SIGNATURE.bind(table, *args, **kwargs).arguments
+    if request.get("index_name") or request.get("filter_kwargs") or not table.has_range_key:
+        return moto_query(table, *args, **kwargs)
+    view = _View(table)
+    view.items[request["hash_key"]] = {item.range_key: item for item in _page(table, request)}
+    return moto_query(view, *args, **kwargs)
+
+
+def _page(table: Table, request: dict[str, Any]) -> list[Item]:
+    """Return the items of the requested page and one more, which shows that a page follows."""
+    backward = request["scan_index_forward"] is False
+    partition = list(table.items.get(request["hash_key"], {}).values())
+    items = {item.range_key.cast_value: item for item in partition}
+    positions = sorted(items, reverse=backward)
+    if start_key := request["exclusive_start_key"]:
+        start = DynamoType(start_key[table.range_key_attr]).cast_value
+        positions = [each for each in positions if (each < start if backward else each > start)]
+    comparison, operands = request["range_comparison"], request["range_objs"]
+    from_first_match = dropwhile(
+        lambda item: comparison and not item.range_key.compare(comparison, operands),
+        (items[each] for each in positions),
+    )
+    return list(islice(from_first_match, request["limit"] + 1 if request["limit"] else None))
