@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from functools import cache
 from pathlib import Path
@@ -19,8 +20,17 @@ from tests.stacks.cloud_assembly import synthesized_once
 if threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# An exported endpoint would take precedence over moto and the local services.
-os.environ.pop("AWS_ENDPOINT_URL", None)
+# The user's endpoints, profiles and credentials must neither affect the tests nor be used by them.
+for name in [name for name in os.environ if name.startswith(("AWS_", "POWERTOOLS_"))]:
+    del os.environ[name]
+os.environ.update(
+    AWS_ACCESS_KEY_ID="testing",
+    AWS_SECRET_ACCESS_KEY="testing",
+    AWS_DEFAULT_REGION="us-east-1",
+    AWS_CONFIG_FILE=os.devnull,
+    AWS_SHARED_CREDENTIALS_FILE=os.devnull,
+    AWS_EC2_METADATA_DISABLED="true",
+)
 
 # Each session of boto3 reads the SDK's data anew, for 0.3 s of CPU, and hundreds of tests make one.
 botocore.session.create_loader = cache(botocore.session.create_loader)
@@ -41,6 +51,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Modules with slow tests come first: they mostly wait, and the others are done meanwhile."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
+
+
+def pytest_collection_finish() -> None:
+    """Give moto the lab's faster transactions and queries, if any collected test uses it."""
+    if "moto" in sys.modules:
+        from shardlane_lab.aws import moto_tables
+
+        moto_tables.install()
 
 
 @pytest.fixture(scope="session")
