@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from shardlane.aggregate import MAGIC
@@ -66,15 +66,20 @@ class Admission:
                 if shard.ended:
                     shard.wake()
 
-    def discard(self, shard: ShardProgress) -> None:
-        """Drop the backlog of a halted shard. Its next owner reads those records again."""
-        if shard.backlog or shard.displaced:
+    def discard(self, shard: ShardProgress, keep: Collection[Delivery] = ()) -> None:
+        """Drop a halted shard's backlog, and its displaced records except those in ``keep``.
+
+        Its next owner reads the dropped records again.
+        """
+        kept = deque(each for each in shard.displaced if each in keep)
+        if (shard.backlog or shard.displaced) and not kept:
             self.turns.remove(shard)
         for each in shard.displaced:
-            each.state = "abandoned"
+            if each not in keep:
+                each.state = "abandoned"
         self.budget.cancel(shard)
         self.budget.refund(shard, _size_bytes(shard.backlog))
-        shard.displaced.clear()
+        shard.displaced = kept
         shard.backlog.clear()
 
     def _admit(self, shard: ShardProgress, max_records: int) -> None:

@@ -55,6 +55,13 @@ class PrefetchBudget:
                 del self._waiting[each]
                 each.wake()
 
+    def is_starved(self, shard: ShardProgress) -> bool:
+        """Return whether the shard's reader waits for bytes that only handlers can free."""
+        if shard not in self._waiting:
+            return False
+        backlog_bytes = self.used_bytes - sum(self._reserved.values())
+        return backlog_bytes > max(0, self._bounds.read_ahead_bytes - self._waiting[shard])
+
     def wait_reason(self, shard: ShardProgress) -> str:
         """Describe the limit that blocks the shard's reader."""
         if shard.paused:

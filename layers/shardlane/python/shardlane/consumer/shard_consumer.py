@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from random import Random
 
 from shardlane.consumer.channel import Channel
@@ -84,6 +85,10 @@ class ShardConsumer:
         self._is_over = False
         """Nobody writes any more: what waits for a write would wait for ever."""
         self._drain_until_s: float | None = None
+        self._keeps: Callable[[], bool] = lambda: False
+        """Whether the last write must keep the lease, because a call is still running."""
+        self._last_checkpoint: Change | None = None
+        """That write."""
         self._not_before_s = float("-inf")
         """When an unknown write is repeated."""
         self._checkpoint_s = self.held.renewed_s
@@ -140,6 +145,13 @@ class ShardConsumer:
             self.channel.halt(self.reading)
             self._for_writer.set()
 
+    def leave(self, keeps: Callable[[ShardProgress], bool]) -> None:
+        """Write the last checkpoint now. Release the lease, or let it expire if ``keeps``."""
+        self.drain()
+        self._drain_until_s = self._clock_s()
+        self._keeps = partial(keeps, self.reading)
+        self._for_writer.set()
+
     async def seek(self, checkpoint: Checkpoint, start_ms: int | None) -> bool:
         """Moves to another position; returns once that is written, False if the lease is over
         and nothing was moved."""
@@ -179,6 +191,9 @@ class ShardConsumer:
         if self._drain_until_s is not None and (
             self.channel.is_idle(self.reading) or now_s >= self._drain_until_s
         ):
+            if self._keeps():
+                self._last_checkpoint = Change(checkpoint=self._moved_to())
+                return self._last_checkpoint
             return self._last_change(self._moved_to(), frozenset())
         return self._renewal(now_s)
 
@@ -224,6 +239,8 @@ class ShardConsumer:
             if change.checkpoint is not None:
                 self._checkpoint_s = sent_s
                 self.counters.checkpoints += 1
+            if change is self._last_checkpoint:
+                return ShutdownReason.LEASE_LOST
             if change.give_up:
                 self._say_what_still_runs()
                 return ShutdownReason.SHARD_END if held.lease.is_ended else ShutdownReason.REQUESTED

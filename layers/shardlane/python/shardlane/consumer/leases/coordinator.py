@@ -18,6 +18,7 @@ from shardlane.consumer.leases.model import (
     Unknown,
 )
 from shardlane.consumer.lineage import is_startable
+from shardlane.consumer.progress import ShardProgress
 from shardlane.consumer.shard_consumer import ShardConsumer, ShutdownReason
 from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.stats import Counters, Undrained
@@ -47,6 +48,10 @@ class LeaseCoordinator:
         """Those that are held."""
         self.undrained: list[Undrained] = []
         """Shards that were given up while handlers still ran."""
+        self.first_shard_id: str | None = None
+        """The lowest ID among the unfinished shards that had a holder in the last scan."""
+        self._keeps: Callable[[ShardProgress], bool] | None = None
+        """The argument of ``leave``, once that was called."""
         self._table = self.sync.table
         self._timings = self.sync.timings
         self._clock_s = asyncio.get_running_loop().time
@@ -85,6 +90,18 @@ class LeaseCoordinator:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
+    async def leave(self, keeps: Callable[[ShardProgress], bool]) -> None:
+        """Checkpoint every shard now, without waiting for handlers or for a scan.
+
+        A lease is released unless ``keeps`` is true for its shard, in which case it expires.
+        """
+        self._stopping, self._keeps = True, keeps
+        self.sync.changed.set()
+        for shard in self.shards.values():
+            shard.leave(keeps)
+        while self._tasks:
+            await asyncio.wait(self._tasks)
+
     async def abort(self) -> None:
         """Drops everything as it stands; the leases run out."""
         for task in self._tasks:
@@ -102,12 +119,16 @@ class LeaseCoordinator:
             self._note(rows)
             return 0
         self.sync.ages.saw(rows, self._clock_s())
+        held = (row.shard_id for row in rows if row.holder is not None and not row.is_ended)
+        self.first_shard_id = min(held, default=None)
         found, answers = self._plan(rows), list[Answer]()
         for first in range(0, len(found.take), _AT_ONCE):
+            if self._stopping:
+                break
             answers += await asyncio.gather(*map(self._take, found.take[first : first + _AT_ONCE]))
         for row in found.release:
             await self._within(self._table.write(row.shard_id, row.counter, self.me, _GIVEN_UP))
-        if found.ask is not None and found.ask.owner is not None:
+        if found.ask is not None and found.ask.owner is not None and not self._stopping:
             await self._within(self._table.hand_off(found.ask.shard_id, found.ask.owner, self.me))
         self._note(next((each for each in answers if isinstance(each, Unknown)), None))
         return len(rows)
@@ -171,6 +192,8 @@ class LeaseCoordinator:
         task = asyncio.create_task(shard.run())
         self._tasks[task] = shard
         task.add_done_callback(self._ended)
+        if self._keeps is not None:
+            shard.leave(self._keeps)
 
     def _ended(self, task: asyncio.Task[ShutdownReason]) -> None:
         shard = self._tasks.pop(task)
