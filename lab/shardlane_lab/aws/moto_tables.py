@@ -14,12 +14,15 @@ from collections import defaultdict
 from itertools import dropwhile, islice
 from typing import Any
 
+from moto.core.serialize import ResponseSerializer
 from moto.dynamodb.models import DynamoDBBackend
 from moto.dynamodb.models.dynamo_type import DynamoType, Item
 from moto.dynamodb.models.table import Table
 
 moto_transaction = DynamoDBBackend.transact_write_items
 moto_query = Table.query
+moto_member = ResponseSerializer.get_value
+_VALUE_TYPES = frozenset(("S", "N", "B", "SS", "NS", "BS", "M", "L", "NULL", "BOOL"))
 _QUERY_SIGNATURE = inspect.signature(moto_query)
 
 _Key = tuple[DynamoType, DynamoType | None]
@@ -30,6 +33,7 @@ def install() -> None:
     for owner, name, replacement in (
         (DynamoDBBackend, "transact_write_items", _transaction),
         (Table, "query", _query),
+        (ResponseSerializer, "get_value", _member),
         (Table, "__new__", staticmethod(_untracked)),
         (Item, "__new__", staticmethod(_untracked)),
     ):
@@ -38,6 +42,13 @@ def install() -> None:
 
 def _untracked(cls: type, *_args: Any, **_kwargs: Any) -> Any:
     return object.__new__(cls)
+
+
+def _member(serializer: ResponseSerializer, value: Any, key: str, shape: Any) -> Any:
+    """Skip moto's search for other spellings of a value's type, which dominates large responses."""
+    if key in _VALUE_TYPES and isinstance(value, dict):
+        return value.get(key)
+    return moto_member(serializer, value, key, shape)
 
 
 class _View(Table):

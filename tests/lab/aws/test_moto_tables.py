@@ -9,6 +9,7 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError
 from moto import mock_aws
+from moto.core.serialize import ResponseSerializer
 from moto.dynamodb.models import DynamoDBBackend
 from moto.dynamodb.models.dynamo_type import Item
 from moto.dynamodb.models.table import Table
@@ -43,6 +44,8 @@ def random_action(rng):
         del target["sk"]
     kind = rng.choice(["Put", "Put", "Update", "Update", "Delete", "ConditionCheck"])
     request = {"TableName": table, "Item" if kind == "Put" else "Key": target}
+    if kind == "Put":
+        target["S"] = {"M": {"N": {"L": [{"B": b"\xff"}, {"BOOL": False}, {"NULL": True}]}}}
     if kind == "Update":
         request["UpdateExpression"] = "ADD n :one"
         request["ExpressionAttributeValues"] = {":one": {"N": "1"}}
@@ -91,6 +94,7 @@ def test_responses_equal_those_of_unpatched_moto(monkeypatch):
     patched = history()
     monkeypatch.setattr(DynamoDBBackend, "transact_write_items", moto_tables.moto_transaction)
     monkeypatch.setattr(Table, "query", moto_tables.moto_query)
+    monkeypatch.setattr(ResponseSerializer, "get_value", moto_tables.moto_member)
 
     assert patched == history()
     assert sum("CancellationReasons" in each for each in patched) > 10
