@@ -6,7 +6,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import os
+import shutil
 import sys
+import tempfile
 import traceback
 import uuid
 from collections.abc import Callable, Mapping
@@ -95,11 +98,14 @@ class LocalFunction:
         self._endpoints = dict(endpoints or {})
         self._idle: list[Sandbox] = []
         self._busy: set[Sandbox] = set()
+        self._temp_folders: list[Path] = []
+        """One for each execution environment."""
 
     async def start(self) -> None:
         """Warms one sandbox, so that the first invocation is no cold start. A handler that cannot
         be loaded shows in the first invocation, as it does on AWS."""
         sandbox = self._new_sandbox()
+        self._busy.add(sandbox)
         try:
             await sandbox.start()
         finally:
@@ -109,7 +115,11 @@ class LocalFunction:
         """Kills every sandbox; an invocation under way comes back as failed."""
         sandboxes = [*self._idle, *self._busy]
         self._idle.clear()
+        for sandbox in sandboxes:
+            sandbox.stale = True
         await asyncio.gather(*(sandbox.stop() for sandbox in sandboxes))
+        while self._temp_folders:
+            shutil.rmtree(self._temp_folders.pop(), ignore_errors=True)
 
     async def invoke(self, event: Mapping[str, Any]) -> InvokeResult:
         """Runs the handler with ``event``, synchronously, as a mapping does.
@@ -125,6 +135,9 @@ class LocalFunction:
         sandbox = await self._take()
         try:
             result = await sandbox.run(body)
+        except BaseException:
+            sandbox.stale = True
+            raise
         finally:
             await self._put_back(sandbox)
         _tell(self._observer, self.config.name, begun_ms, result)
@@ -146,26 +159,40 @@ class LocalFunction:
         raise InvocationRefused("TooManyRequestsException", "Rate Exceeded.")
 
     async def _take(self) -> Sandbox:
-        while self._idle:
-            sandbox = self._idle.pop()  # the newest: the oldest ones are the spare ones
-            if sandbox.usable:
-                self._busy.add(sandbox)
-                return sandbox
-            await sandbox.stop()
-        return self._new_sandbox()
-
-    def _new_sandbox(self) -> Sandbox:
-        sandbox = Sandbox(self.config, self._endpoints, self.log_stream, self._log)
+        """Prefer the execution environment that was used last."""
+        while ended_while_idle := [each for each in self._idle if not each.usable]:
+            self._idle.remove(ended_while_idle[0])
+            await self._put_back(ended_while_idle[0])
+        free = [index for index, each in enumerate(self._idle) if not each.overrunning]
+        sandbox = self._idle.pop(free[-1]) if free else self._new_sandbox()
         self._busy.add(sandbox)
         return sandbox
 
+    def _new_sandbox(self, replaces: Sandbox | None = None) -> Sandbox:
+        if replaces is None and (self.config.enforce_timeout or not self._temp_folders):
+            self._temp_folders.append(Path(tempfile.mkdtemp(prefix="lambda-")))
+        return Sandbox(
+            self.config,
+            self._endpoints,
+            self.log_stream,
+            self._log,
+            self._temp_folders[-1] if replaces is None else replaces.temp_folder,
+            after_reset=replaces is not None,
+        )
+
     async def _put_back(self, sandbox: Sandbox) -> None:
-        """Keeps it warm, or ends it if it cannot be used again or was interrupted."""
-        self._busy.discard(sandbox)
+        """Keep the sandbox warm, or reset its execution environment after a timeout or crash."""
         if sandbox.usable:
             self._idle.append(sandbox)
         else:
-            await sandbox.stop()
+            self._busy.add(sandbox)  # Stopping or reloading the function must still retire it.
+            try:
+                await sandbox.stop()
+            finally:
+                self._busy.discard(sandbox)
+            if self.config.enforce_timeout and not sandbox.stale:
+                self._idle.append(self._new_sandbox(replaces=sandbox))
+        self._busy.discard(sandbox)
 
     def _log(self, line: str) -> None:
         if self._on_log is not None:
@@ -207,6 +234,14 @@ class Context:
 
     def get_remaining_time_in_millis(self) -> int:
         return max(0, int(self._deadline_ms - self._wall_ms()))
+
+
+def leave_lambda_runtime() -> None:
+    """Remove the variable that allows shardlane to end the process when a handler times out.
+
+    It is not restored, because a handler's threads can outlive their invocation.
+    """
+    os.environ.pop("AWS_LAMBDA_RUNTIME_API", None)
 
 
 @dataclass(kw_only=True)
@@ -261,6 +296,7 @@ class InProcessFunction:
         return replace(result, request_id=request_id, duration_ms=duration_ms)
 
     async def _call(self, event: dict[str, Any], context: Context) -> Any:
+        leave_lambda_runtime()
         # The handler first: what it did stays done when the invocation then times out.
         returned = self.handler(event, context)
         if inspect.isawaitable(returned):

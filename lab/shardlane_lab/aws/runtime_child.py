@@ -23,8 +23,13 @@ def main() -> None:
     stdin, nothing = os.dup(0), os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)  # a handler that reads its input finds none, as on AWS
     threading.Thread(target=_end_with_parent, args=(stdin,), daemon=True).start()
+    from awslambdaric import lambda_runtime_client
     from awslambdaric.__main__ import main as run
 
+    if lambda_runtime_client.runtime_client is None:
+        from shardlane_lab.aws.runtime_calls import RuntimeCalls
+
+        lambda_runtime_client.runtime_client = RuntimeCalls(os.environ["AWS_LAMBDA_RUNTIME_API"])
     run(["awslambdaric", sys.argv[1]])
 
 

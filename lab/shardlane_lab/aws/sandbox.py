@@ -1,5 +1,5 @@
-"""One execution environment: a process with the real runtime client, which asks its Runtime API for
-events, and whose output is read line by line.
+"""The runtime process of an execution environment: the real runtime client, which asks its Runtime
+API for events, and whose output is read line by line.
 
 Sources: "Using the Lambda runtime API", "Defined runtime environment variables" and "Lambda log
 formats", Developer Guide; the service's words for failures are those of the ``Invoke`` operation.
@@ -38,7 +38,7 @@ KEPT_LINES = 10_000
 _API = "/2018-06-01/runtime"
 _JSON = {"Content-Type": "application/json"}
 """On every answer: without it the runtime client dies of a segmentation fault."""
-_KEPT = ("PATH", "SYSTEMROOT", "TMPDIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
+_KEPT = ("PATH", "SYSTEMROOT", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """What the interpreter itself may need to start."""
 
 
@@ -72,6 +72,9 @@ class FunctionConfig:
     role_arn: str | None = None
     region: str = LOCAL_REGION
     account: str = LOCAL_ACCOUNT
+    enforce_timeout: bool = True
+    """``False`` models Lambda Managed Instances: an invocation that times out fails, but its
+    process keeps running, and all processes share one temporary folder."""
 
     def __post_init__(self) -> None:
         for name, value, least, most in (
@@ -142,7 +145,12 @@ def system_wall_ms() -> float:
 
 
 class Sandbox:
-    """Runs one event at a time. ``usable`` says whether it can take another."""
+    """Runs one event at a time. ``usable`` says whether it can take another.
+
+    A timeout or crash resets the execution environment. Its next sandbox keeps ``temp_folder`` and
+    has ``after_reset`` set, so that initialization counts toward the invocation's timeout (source:
+    "Understanding the Lambda execution environment lifecycle", Lambda Developer Guide).
+    """
 
     def __init__(
         self,
@@ -150,7 +158,12 @@ class Sandbox:
         endpoints: Mapping[str, str],
         log_stream: str,
         on_line: Callable[[str], None],
+        temp_folder: Path,
+        *,
+        after_reset: bool = False,
     ) -> None:
+        self.temp_folder = temp_folder
+        self._after_reset = after_reset
         self._config = config
         self._endpoints = endpoints
         self._log_stream = log_stream
@@ -168,11 +181,13 @@ class Sandbox:
         self._killed = False
         self._unusable = False
         self.stale = False
-        """Its code was edited: it must not take another event."""
+        """The execution environment is retired, for example because its code was edited."""
+        self.overrunning = False
+        """The handler is still running after a timeout that was not enforced."""
 
     @property
     def usable(self) -> bool:
-        return self._alive and not self._unusable and not self.stale
+        return (self._process is None or self._alive) and not self._unusable and not self.stale
 
     @property
     def _alive(self) -> bool:
@@ -181,6 +196,7 @@ class Sandbox:
     async def start(self) -> InvokeResult | None:
         """Starts the process and waits until it asks for work; anything but ``None`` is why it
         never will."""
+        self._unusable = True
         self._write(f"INIT_START Runtime Version: {self._config.runtime} (local)")
         address = f"127.0.0.1:{await self._api.start()}"
         self._logs = LogPipe(self._write)
@@ -192,7 +208,7 @@ class Sandbox:
                 f"{__package__}.runtime_child",
                 self._config.handler,
                 cwd=self._config.code_folder,  # with -m it is the first place to import from
-                env=environment,
+                env={"TMPDIR": str(self.temp_folder)} | environment,
                 stdin=asyncio.subprocess.PIPE,  # it closes when the lab is gone, however it went
                 stdout=self._logs.write_fd,
                 stderr=self._logs.write_fd,
@@ -202,7 +218,8 @@ class Sandbox:
             )
         finally:
             self._logs.close_write_end()
-        problem = await self._within(self._ready, INIT_LIMIT_S + self._config.timeout_s)
+        limit_s = self._config.timeout_s + (0 if self._after_reset else INIT_LIMIT_S)
+        problem = await self._within(self._ready, limit_s)
         self._unusable = problem is not None
         return problem
 
@@ -213,20 +230,21 @@ class Sandbox:
         self._request_id = str(uuid.uuid4())
         clock = asyncio.get_running_loop().time
         result, init_duration_ms = None, None
-        if not self._alive:
-            begun_s = clock()
-            result = await self.start()
-            init_duration_ms = (clock() - begun_s) * 1000
-        self._write(f"START RequestId: {self._request_id} Version: $LATEST")
         begun_s = clock()
+        if self._process is None:
+            result = await self.start()
+            if not self._after_reset:
+                init_duration_ms, begun_s = (clock() - begun_s) * 1000, clock()
+        self._write(f"START RequestId: {self._request_id} Version: $LATEST")
         if result is None:
             self._unusable = True
             self._outcome = asyncio.get_running_loop().create_future()
-            self._events.put_nowait((self._headers(), event))
-            result = await self._within(self._outcome, self._config.timeout_s)
+            remaining_s = begun_s + self._config.timeout_s - clock()
+            self._events.put_nowait((self._headers(remaining_s), event))
+            result = await self._within(self._outcome, remaining_s)
             assert result is not None
             kind = (result.error or {}).get("errorType")
-            self._unusable = kind in _ENDS_RUNTIME
+            self._unusable = kind in _ENDS_RUNTIME and not self.overrunning
         return self._reported(
             replace(
                 result,
@@ -261,7 +279,9 @@ class Sandbox:
         if answer.done():
             result = answer.result()
         elif self._process.returncode is None:
-            self._kill()
+            self.overrunning = self._ready.done() and not self._config.enforce_timeout
+            if not self.overrunning:
+                self._kill()
             reason = f"Task timed out after {self._config.timeout_s:.2f} seconds"
             result = ended("Sandbox.Timedout", reason, self._request_id)
         else:
@@ -276,14 +296,16 @@ class Sandbox:
             return
         self._killed = True
         # Also when the process ended by itself: what it started may still run. Its group's
-        # number cannot be given to anyone else while a member is left.
-        with contextlib.suppress(ProcessLookupError):
+        # number cannot be given to anyone else while a member is left. macOS raises PermissionError
+        # for a group in which every process has exited.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     # --- the Runtime API ----------------------------------------------------------------------
 
     def _answer(self, request: Request, reply: Reply) -> None:
         if request.path == f"{_API}/invocation/next":
+            self.overrunning = False
             _settle(self._ready, None)
             self._api.run(self._next(reply))
         elif request.path == f"{_API}/init/error":
@@ -310,12 +332,12 @@ class Sandbox:
         headers, event = await self._events.get()
         reply.send(200, _JSON | headers, event)
 
-    def _headers(self) -> dict[str, str]:
+    def _headers(self, remaining_s: float) -> dict[str, str]:
         now_ms = system_wall_ms()
         trace = f"Root=1-{int(now_ms / 1000):08x}-{uuid.uuid4().hex[:24]};Sampled=0"
         return {
             "Lambda-Runtime-Aws-Request-Id": self._request_id,
-            "Lambda-Runtime-Deadline-Ms": str(int(now_ms + self._config.timeout_s * 1000)),
+            "Lambda-Runtime-Deadline-Ms": str(int(now_ms + remaining_s * 1000)),
             "Lambda-Runtime-Invoked-Function-Arn": self._config.arn,
             "Lambda-Runtime-Trace-Id": trace,
         }
@@ -369,7 +391,8 @@ def _settle(future: asyncio.Future[InvokeResult | None], result: InvokeResult | 
 def _exit_reason(returncode: int) -> str:
     """As the service words it after "Error: "."""
     if returncode < 0:
-        name = signal.strsignal(-returncode) or str(-returncode)
+        # macOS appends the number, as in "Killed: 9".
+        name = (signal.strsignal(-returncode) or str(-returncode)).partition(":")[0]
         return f"Runtime exited with error: signal: {name.lower()}"
     if returncode == 0:
         return "Runtime exited without providing a reason"
@@ -451,7 +474,9 @@ def sandbox_environment(
         "AWS_LAMBDA_FUNCTION_NAME": config.name,
         "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": str(config.memory_mb),
         "AWS_LAMBDA_FUNCTION_VERSION": "$LATEST",
-        "AWS_LAMBDA_INITIALIZATION_TYPE": "on-demand",
+        "AWS_LAMBDA_INITIALIZATION_TYPE": (
+            "on-demand" if config.enforce_timeout else "lambda-managed-instances"
+        ),
         "AWS_LAMBDA_LOG_GROUP_NAME": config.log_group_name,
         "AWS_LAMBDA_LOG_STREAM_NAME": log_stream,
         "AWS_LAMBDA_RUNTIME_API": runtime_api,

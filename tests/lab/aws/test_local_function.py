@@ -38,10 +38,12 @@ def gone(pid: int) -> bool:
 Invoke = Callable[..., list[InvokeResult]]
 
 
-@pytest.fixture(params=["sandbox", "in process"])
+@pytest.fixture(params=["sandbox", "without the native module", "in process"])
 def invoke(request: pytest.FixtureRequest, sandboxed: SandboxedHandler) -> Invoke:
-    """Of the handler that was written: what a function gives and takes is the same in both."""
-    return sandboxed.invoke if request.param == "sandbox" else sandboxed.invoke_here
+    """Of the handler that was written: what a function gives and takes is the same in all."""
+    if request.param == "without the native module":
+        sandboxed.write("raise ImportError", "runtime_client.py")
+    return sandboxed.invoke_here if request.param == "in process" else sandboxed.invoke
 
 
 def test_the_handlers_answer_comes_back_as_json(
@@ -151,7 +153,7 @@ def test_a_time_out_kills_the_sandbox_and_says_so(sandboxed: SandboxedHandler) -
         "    return os.getpid()\n"
     )
     sandboxed.options["timeout_s"] = 0.75
-    late, after = sandboxed.invoke({"s": 60}, {})
+    (late,) = sandboxed.invoke({"s": 60})
     assert late.function_error == "Unhandled"
     assert late.error == {
         "errorType": "Sandbox.Timedout",
@@ -160,8 +162,6 @@ def test_a_time_out_kills_the_sandbox_and_says_so(sandboxed: SandboxedHandler) -
     assert 750 <= late.duration_ms < 5_000
     (killed,) = [int(line[4:]) for line in late.log_lines if line.startswith("pid=")]
     assert gone(killed)
-    assert after.payload != killed
-    assert after.init_duration_ms is not None
 
 
 @pytest.mark.parametrize(
@@ -239,11 +239,12 @@ def test_start_leaves_a_handler_that_cannot_be_loaded_to_the_invocation(
     assert sandboxed.use(work).failed
 
 
+@pytest.mark.parametrize("invoke", ["sandbox", "without the native module"], indirect=True)
 def test_an_answer_over_6_mb_is_refused_and_the_next_one_works(
-    sandboxed: SandboxedHandler,
+    invoke: Invoke, sandboxed: SandboxedHandler
 ) -> None:
     sandboxed.write("def handler(event, context):\n    return 'x' * event['n']\n")
-    fits, over, after = sandboxed.invoke({"n": 6_291_554}, {"n": 6_291_555}, {"n": 1})
+    fits, over, after = invoke({"n": 6_291_554}, {"n": 6_291_555}, {"n": 1})
     assert len(fits.payload) == 6_291_554
     assert over.error == {
         "errorType": "Function.ResponseSizeTooLarge",
@@ -296,11 +297,13 @@ def test_the_service_writes_start_end_and_report(sandboxed: SandboxedHandler) ->
     assert start == f"START RequestId: {warm.request_id} Version: $LATEST"
     assert end == f"END RequestId: {warm.request_id}"
     assert report.startswith(f"REPORT RequestId: {warm.request_id}\tDuration: ")
-    assert "Memory Size: 128 MB\tMax Memory Used: " in report
+    assert "Memory Size: 128 MB" in report
+    assert ("Max Memory Used: " in report) == (sys.platform == "linux")
     assert "Init Duration" not in report
     assert "Init Duration: " in cold.log_lines[-1]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux reports a process's peak memory")
 def test_memory_is_the_sandboxs_own_peak(sandboxed: SandboxedHandler) -> None:
     sandboxed.write(
         "def handler(event, context):\n    block = bytearray(event['mb'] * 1024 * 1024)\n"
