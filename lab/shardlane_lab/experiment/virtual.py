@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from shardlane import FailurePolicy, Record
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.executors import run_on_loop
 from shardlane.batch.state import Batch
@@ -111,7 +112,7 @@ class OrderLatency:
             deadline=deadline_of(context, None, self._clock.monotonic_s()),
             draw=self._random.random,
         )
-        await run_on_loop(batch, measure, self._workers)
+        await run_on_loop(Dispatcher(batch), measure, self._workers)
         outcome = batch.outcome()
         self._metrics.tell(outcome, wall_ms=wall_ms(), now_s=self._clock.monotonic_s())
         unsettled = outcome.first_unsettled

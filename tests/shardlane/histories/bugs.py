@@ -10,6 +10,8 @@ import pytest
 
 from shardlane import aggregate, policy, processor
 from shardlane.batch import executors as workers
+from shardlane.batch import order_keys
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.schedule import Schedule
 from shardlane.batch.state import Batch
@@ -101,7 +103,7 @@ def starts_although_the_quarantine_is_unknown(patch: pytest.MonkeyPatch) -> None
             batch.settlement.look_up(batch.records.keys)
         return True
 
-    patch.setattr(Batch, "look_up_parked_keys", careless)
+    patch.setattr(order_keys, "look_up_parked_keys", careless)
 
 
 def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:
@@ -129,7 +131,7 @@ def what_cannot_be_parked_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
     def parked(error: Exception) -> Verdict:
         return Verdict(Action.PARK, str(error))
 
-    patch.setattr("shardlane.batch.state._cannot_park", parked)
+    patch.setattr("shardlane.batch.parking.cannot_park", parked)
 
 
 def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> None:
@@ -145,11 +147,11 @@ def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> No
 def an_overrun_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
     """A handler that is still running at the margin is taken for done."""
 
-    def settled(self: Batch, *_: Any) -> None:
+    def settled(self: Dispatcher, *_: Any) -> None:
         for position in self._running:
-            self.schedule.settle(position)
+            self.batch.schedule.settle(position)
 
-    patch.setattr(Batch, "finish_overrun", settled)
+    patch.setattr(Dispatcher, "finish_overrun", settled)
 
 
 def the_end_of_the_process_counts_as_handled(patch: pytest.MonkeyPatch) -> None:

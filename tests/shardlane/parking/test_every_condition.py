@@ -10,7 +10,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
 from shardlane import credit, settlement
-from shardlane.batch.state import Batch
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.parking import hold, selection
 from shardlane.parking import redrive as redriving
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
@@ -435,11 +435,11 @@ def any_number_may_be_quarantined(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Batch, "finish_overrun", lambda *_: None)
+    patch.setattr(Dispatcher, "finish_overrun", lambda *_: None)
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("shardlane.batch.state.FAIR_SHARE", 0.0)
+    patch.setattr("shardlane.batch.failures.FAIR_SHARE", 0.0)
 
 
 def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:

@@ -24,6 +24,7 @@ from shardlane import (
     Record,
     SettingsError,
 )
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.state import Batch
 from shardlane.clock import Deadline
@@ -517,12 +518,13 @@ def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
     deadline = Deadline(clock.now_s, clock.now_s + 9, clock.now_s + 10, clock.now_s + 10.5)
     records = EventRecords(event_of("ab")["Records"])
     batch = Batch(records, policies, desk, clock=clock, deadline=deadline, draw=lambda: 0.5)
-    batch.take()
+    dispatcher = Dispatcher(batch)
+    dispatcher.take()
     clock.now_s += 6
-    batch.take()
+    dispatcher.take()
     clock.now_s += 4
     batch.close()
-    batch.finish_overrun()
+    dispatcher.finish_overrun()
     assert lot_of(store, "a") == [0]
     assert lot_of(store, "b") == []
     assert batch.schedule.unsettled() == [1]

@@ -1,6 +1,6 @@
 """Runs the handlers of a batch on the caller's thread, on several threads or on an event loop.
 
-All three do the same with a ``Batch``: take a record, start it, call its handler and finish it.
+All three do the same with a ``Dispatcher``: take a call, start it, run the handler and finish it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 from math import isinf
 from typing import Any, Final, TypeVar
 
-from shardlane.batch.state import Batch
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.timer import HandlerInterrupted, Timer
 from shardlane.calls import Call, current_trace, failure, finished
 from shardlane.errors import BadRecord, ShardlaneError
@@ -30,19 +30,21 @@ CANCEL_WAIT_S = 0.1
 """The time a cancelled handler has for cleanup. It is taken from the margin."""
 
 
-def _attempt(batch: Batch, call: Call, position: int) -> tuple[Exception | None, Any]:
+def _attempt(dispatcher: Dispatcher, call: Call, position: int) -> tuple[Exception | None, Any]:
     """Return the error and the result of one handler call."""
     try:
-        result = call(batch.argument(position))
+        result = call(dispatcher.argument(position))
         finished(result)
     except BaseException as error:
         return failure(error), None
     return None, result
 
 
-async def _attempt_async(batch: Batch, call: Call, position: int) -> tuple[Exception | None, Any]:
+async def _attempt_async(
+    dispatcher: Dispatcher, call: Call, position: int
+) -> tuple[Exception | None, Any]:
     try:
-        result = await call(batch.argument(position))
+        result = await call(dispatcher.argument(position))
         finished(result)
     except BaseException as error:
         return failure(error), None
@@ -52,62 +54,66 @@ async def _attempt_async(batch: Batch, call: Call, position: int) -> tuple[Excep
 # --- on the caller's thread -------------------------------------------------------------------
 
 
-def run_in_turn(batch: Batch, call: Call) -> None:
+def run_in_turn(dispatcher: Dispatcher, call: Call) -> None:
     """Call one handler at a time, and interrupt one that overruns if the policy can settle it."""
-    deadline, delay_s = batch.deadline, None
-    if batch.settles_overruns and not isinf(deadline.leave_s):
-        delay_s = deadline.leave_s - batch.clock.monotonic_s()
+    deadline, delay_s = dispatcher.batch.deadline, None
+    if dispatcher.settles_overruns and not isinf(deadline.leave_s):
+        delay_s = deadline.leave_s - dispatcher.batch.clock.monotonic_s()
     with Timer(delay_s, (deadline.answer_s - deadline.leave_s) / 2) as timer:
         try:
-            if not (batch.is_plain and _run_to_first_failure(batch, call, timer)):
-                _run_scheduled(batch, call, timer)
+            if not (dispatcher.is_plain and _run_to_first_failure(dispatcher, call, timer)):
+                _run_scheduled(dispatcher, call, timer)
         except HandlerInterrupted:
             timer.in_handler = False
             if timer.interruption is None:
                 raise  # from the timer of a processor whose handler called this one
     if timer.interruption is not None:
-        batch.close()
-        batch.finish_overrun(timer.interruption)
+        dispatcher.batch.close()
+        dispatcher.finish_overrun(timer.interruption)
 
 
-def _run_scheduled(batch: Batch, call: Call, timer: Timer) -> None:
-    while (position := _next_in_turn(batch)) is not None:
-        if batch.start(position):
+def _run_scheduled(dispatcher: Dispatcher, call: Call, timer: Timer) -> None:
+    while (position := _next_in_turn(dispatcher)) is not None:
+        if dispatcher.start(position):
             timer.in_handler = True
-            error, result = _attempt(batch, call, position)
+            error, result = _attempt(dispatcher, call, position)
             timer.in_handler = False
             if timer.interruption is not None:
                 return  # the handler suppressed the interruption, so its work may be incomplete
-            batch.finish(position, error, result)
+            dispatcher.finish(position, error, result)
 
 
-def _next_in_turn(batch: Batch) -> int | None:
-    if batch.continues_during_backoff and (position := batch.take()) is not None:
+def _next_in_turn(dispatcher: Dispatcher) -> int | None:
+    if dispatcher.batch.continues_during_backoff and (position := dispatcher.take()) is not None:
         return position
-    due_s = batch.schedule.next_due_s()
+    due_s = dispatcher.batch.schedule.next_due_s()
     if due_s is not None:
-        batch.clock.sleep_s(max(0.0, due_s - batch.clock.monotonic_s()))
-        batch.schedule.wake(due_s)
-    return batch.take()
+        dispatcher.batch.clock.sleep_s(max(0.0, due_s - dispatcher.batch.clock.monotonic_s()))
+        dispatcher.batch.schedule.wake(due_s)
+    return dispatcher.take()
 
 
-def _run_to_first_failure(batch: Batch, call: Call, timer: Timer) -> bool:
+def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> bool:
     """The fast path for a healthy batch, where stream order already implies key order.
 
     Return False if the schedule has to take over.
     """
-    now_s, stop_s, results = batch.clock.monotonic_s, batch.deadline.stop_s, batch.results
-    created, from_event = batch.records.created, Record.from_event
-    for position, entry in enumerate(batch.records.entries):
+    now_s, stop_s, results = (
+        dispatcher.batch.clock.monotonic_s,
+        dispatcher.batch.deadline.stop_s,
+        dispatcher.batch.results,
+    )
+    created, from_event = dispatcher.batch.records.created, Record.from_event
+    for position, entry in enumerate(dispatcher.batch.records.entries):
         started_s = now_s()
         if started_s >= stop_s and position:
-            batch.handled_first(position)
+            dispatcher.handled_first(position)
             return True
         record = created[position] if position in created else from_event(entry)
         try:
             _ = record.data
         except BadRecord:
-            batch.handled_first(position)
+            dispatcher.handled_first(position)
             return False
         try:
             timer.in_handler = True
@@ -121,63 +127,63 @@ def _run_to_first_failure(batch: Batch, call: Call, timer: Timer) -> bool:
         except BaseException as error:
             timer.in_handler = False
             created[position] = record
-            batch.handled_first(position, next_started_s=started_s)
+            dispatcher.handled_first(position, next_started_s=started_s)
             if timer.interruption is not None:
                 return True
-            batch.finish(position, failure(error))
+            dispatcher.finish(position, failure(error))
             return False
-    batch.handled_first(len(results))
+    dispatcher.handled_first(len(results))
     return True
 
 
 # --- on threads -------------------------------------------------------------------------------
 
 
-def run_on_threads(batch: Batch, call: Call, workers: int) -> None:
+def run_on_threads(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     """Up to ``workers`` handlers at once; leaves those behind that overrun.
 
     Raises what a handler raised that was meant for the process.
     """
-    threads = _Threads(batch, call)
+    threads = _Threads(dispatcher, call)
     threads.run(workers)
     if threads.crash is not None:
         raise threads.crash
-    batch.finish_overrun()
+    dispatcher.finish_overrun()
 
 
 class _Threads:
     """The threads that call handlers, and the caller, who waits for them until it has to leave."""
 
-    def __init__(self, batch: Batch, call: Call) -> None:
-        self._batch = batch
+    def __init__(self, dispatcher: Dispatcher, call: Call) -> None:
+        self._dispatcher = dispatcher
         self._call = call
         self._continue_trace = current_trace()
-        self._changed = threading.Condition(batch.lock)
+        self._changed = threading.Condition(dispatcher.batch.lock)
         """For these threads: a record was finished, so that others may start."""
-        self._over = threading.Condition(batch.lock)
+        self._over = threading.Condition(dispatcher.batch.lock)
         """For the caller: a thread has nothing more to do."""
         self.crash: BaseException | None = None
 
     def run(self, workers: int) -> None:
-        batch = self._batch
-        with batch.lock:
-            first = batch.take()  # here, so that one record starts however late it is
+        dispatcher = self._dispatcher
+        with dispatcher.batch.lock:
+            first = dispatcher.take()  # here, so that one record starts however late it is
         if first is None:
             return
         try:
-            self._hire(min(workers, len(set(batch.records.keys))), first)
-            with batch.lock:
-                while not batch.finished and (left_s := self._seconds_left()) > 0:
+            self._hire(min(workers, len(set(dispatcher.batch.records.keys))), first)
+            with dispatcher.batch.lock:
+                while not dispatcher.finished and (left_s := self._seconds_left()) > 0:
                     self._over.wait(None if isinf(left_s) else left_s)
         finally:
             # Whatever ended the wait: a thread that is left behind must not start another record,
             # when the next invocation has the batch already.
-            with batch.lock:
-                batch.closed = True
+            with dispatcher.batch.lock:
+                dispatcher.batch.closed = True
                 self._changed.notify_all()
 
     def _seconds_left(self) -> float:
-        return self._batch.deadline.leave_s - self._batch.clock.monotonic_s()
+        return self._dispatcher.batch.deadline.leave_s - self._dispatcher.batch.clock.monotonic_s()
 
     def _hire(self, count: int, first: int) -> None:
         """Raises ``RuntimeError`` if the process can have no thread more; with fewer than
@@ -197,47 +203,47 @@ class _Threads:
                 return
 
     def _work(self, position: int | None) -> None:
-        batch, call = self._batch, self._call
+        dispatcher, call = self._dispatcher, self._call
         try:
             self._continue_trace()
             if position is None:
                 position = self._next()
             while position is not None:
-                if batch.start(position):
-                    batch.finish(position, *_attempt(batch, call, position))
+                if dispatcher.start(position):
+                    dispatcher.finish(position, *_attempt(dispatcher, call, position))
                 position = self._next()
         except BaseException as crash:  # raised again on the caller's thread
             self.crash = crash
-            batch.close()
-        with batch.lock:
+            dispatcher.batch.close()
+        with dispatcher.batch.lock:
             self._over.notify()
 
     def _next(self) -> int | None:
         """The next record's position, as soon as one may start."""
-        batch = self._batch
-        with batch.lock:
+        dispatcher = self._dispatcher
+        with dispatcher.batch.lock:
             self._changed.notify_all()
-            while (position := batch.take()) is None and not batch.finished:
-                self._changed.wait(batch.seconds_to_retry())
+            while (position := dispatcher.take()) is None and not dispatcher.finished:
+                self._changed.wait(dispatcher.seconds_to_retry())
         return position
 
 
 # --- on an event loop -------------------------------------------------------------------------
 
 
-async def run_on_loop(batch: Batch, call: Call, workers: int) -> None:
+async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     """Up to ``workers`` async handlers at once; cancels those that overrun."""
-    first = batch.take()
+    first = dispatcher.take()
     if first is None:
         return
-    tasks = _Tasks(batch, call)
-    count = min(workers, len(set(batch.records.keys)))
+    tasks = _Tasks(dispatcher, call)
+    count = min(workers, len(set(dispatcher.batch.records.keys)))
     working = [asyncio.create_task(tasks.work(None if each else first)) for each in range(count)]
-    left_s = batch.deadline.leave_s - batch.clock.monotonic_s()
+    left_s = dispatcher.batch.deadline.leave_s - dispatcher.batch.clock.monotonic_s()
     done, late = await asyncio.wait(
         working, timeout=None if isinf(left_s) else left_s, return_when=asyncio.FIRST_EXCEPTION
     )
-    batch.close()
+    dispatcher.batch.close()
     for task in late:
         task.cancel()
     if late:
@@ -247,55 +253,57 @@ async def run_on_loop(batch: Batch, call: Call, workers: int) -> None:
         task.result()
     if tasks.crash is not None:
         raise tasks.crash
-    await tasks.aside(True, batch.finish_overrun)
+    await tasks.aside(True, dispatcher.finish_overrun)
 
 
 class _Tasks:
     """The tasks that call a batch's async handlers."""
 
-    def __init__(self, batch: Batch, call: Call) -> None:
-        self._batch = batch
+    def __init__(self, dispatcher: Dispatcher, call: Call) -> None:
+        self._dispatcher = dispatcher
         self._call = call
         self._changed = asyncio.Event()
         self.crash: BaseException | None = None
         """An interrupt: raised in a task it would tear down the loop, which outlives the batch."""
 
     async def work(self, position: int | None) -> None:
-        batch = self._batch
+        dispatcher = self._dispatcher
         try:
             if position is None:
                 position = await self._next()
             while position is not None:
-                uses_store = batch.is_parked(position) or batch.counts_attempts
-                if await self.aside(uses_store, batch.start, position):
-                    error, result = await _attempt_async(batch, self._call, position)
-                    uses_store = error is not None or batch.counts_attempts
-                    await self.aside(uses_store, batch.finish, position, error, result)
+                uses_store = (
+                    dispatcher.batch.is_parked(position) or dispatcher.batch.counts_attempts
+                )
+                if await self.aside(uses_store, dispatcher.start, position):
+                    error, result = await _attempt_async(dispatcher, self._call, position)
+                    uses_store = error is not None or dispatcher.batch.counts_attempts
+                    await self.aside(uses_store, dispatcher.finish, position, error, result)
                 self._changed.set()
                 position = await self._next()
         except (KeyboardInterrupt, SystemExit) as crash:
             self.crash = crash
-            batch.close()
+            dispatcher.batch.close()
         self._changed.set()
 
     async def aside(self, asks: bool, step: Callable[..., T], *details: Any) -> T:
         """``step``, on a thread if it may ask a parking store that takes its time."""
-        lot = self._batch.settlement.lot
+        lot = self._dispatcher.batch.settlement.lot
         if not asks or lot is None or not lot.blocking:
             return step(*details)
         return await asyncio.to_thread(step, *details)
 
     async def _next(self) -> int | None:
         """The next record's position, as soon as one may start."""
-        batch = self._batch
+        dispatcher = self._dispatcher
         while True:
-            with batch.lock:
-                position = batch.take()
-            if position is not None or batch.finished:
+            with dispatcher.batch.lock:
+                position = dispatcher.take()
+            if position is not None or dispatcher.finished:
                 return position
             self._changed.clear()
             try:
-                async with asyncio.timeout(batch.seconds_to_retry()):
+                async with asyncio.timeout(dispatcher.seconds_to_retry()):
                     await self._changed.wait()
             except TimeoutError:
                 pass

@@ -13,7 +13,9 @@ from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
+from shardlane.batch import order_keys
 from shardlane.batch.bulk import BulkSizes, Suspects
+from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords, marker_of
 from shardlane.batch.executors import KeptLoop, run_in_turn, run_on_loop, run_on_threads
 from shardlane.batch.source_event import SourceEvent
@@ -83,11 +85,11 @@ class Runner:
         partition_keys: list[str] = []
         if self.key is not None:
             partition_keys = list(records.keys)
-            batch.derive_keys(self._key_function(self.key))
-        if lot is not None and not batch.look_up_parked_keys(partition_keys):
+            order_keys.derive_keys(batch, self._key_function(self.key))
+        if lot is not None and not order_keys.look_up_parked_keys(batch, partition_keys):
             return batch
         aggregate = None if lot is None else self._watch_for_crashes(batch, lot)
-        self._call_handlers(batch, handler, context)
+        self._call_handlers(Dispatcher(batch), handler, context)
         if aggregate is not None:
             batch.settlement.end_attempt(aggregate)
         return batch
@@ -101,7 +103,7 @@ class Runner:
         source: SourceEvent | None = None,
     ) -> RedriveBatch:
         """Process records from the parking lot."""
-        from shardlane.batch.redrive_batch import RedriveBatch
+        from shardlane.batch.redrive_batch import RedriveBatch, RedriveDispatcher, RedriveFailures
 
         records = EventRecords.of(claimed)
         batch = RedriveBatch(
@@ -115,20 +117,20 @@ class Runner:
             source=source,
         )
         if self.key is not None:
-            batch.derive_keys(self._key_function(self.key))
-        self._call_handlers(batch, handler, context)
+            order_keys.check_redriven_keys(batch, self._key_function(self.key))
+        self._call_handlers(RedriveDispatcher(batch, RedriveFailures(batch)), handler, context)
         return batch
 
-    def _call_handlers(self, batch: Batch, handler: Handler, context: Any) -> None:
+    def _call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
         call = self._call(handler, context)
         # A crash can be attributed to a record only if nothing else is running.
-        workers = 1 if batch.counts_attempts else self.workers
+        workers = 1 if dispatcher.batch.counts_attempts else self.workers
         if is_async(handler):
-            self.loop.run(run_on_loop(batch, call, workers))
+            self.loop.run(run_on_loop(dispatcher, call, workers))
         elif self.workers > 1:
-            run_on_threads(batch, call, workers)
+            run_on_threads(dispatcher, call, workers)
         else:
-            run_in_turn(batch, call)
+            run_in_turn(dispatcher, call)
 
     def _call(self, handler: Handler, context: Any) -> Call:
         call, model = (

@@ -1,0 +1,92 @@
+"""Parks the records of a batch in the form in which a redrive can replay them."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from math import isinf
+from typing import TYPE_CHECKING
+
+from shardlane.batch.state import Batch
+from shardlane.errors import (
+    ParkingError,
+    ProcessCrashed,
+)
+from shardlane.policy import Action, Verdict
+from shardlane.record import Record
+from shardlane.tracebacks import reason_of
+
+if TYPE_CHECKING:
+    pass
+
+DEFAULT_HOLD_MS = 60_000.0
+"""How long the function is assumed to keep running when there is no Lambda context."""
+
+
+class Parking:
+    """Passes a batch's records to its ``Settlement``. The methods can block on the store."""
+
+    def __init__(self, batch: Batch) -> None:
+        self.batch = batch
+
+    def park_behind_its_key(self, position: int) -> bool:
+        """Park the record and the next ones of its key. Return False if the key was released."""
+        from shardlane.parking.stores import MOST_BEHIND
+
+        with self.batch.lock:
+            positions = self.batch.schedule.following(position, MOST_BEHIND)
+        settled = self.batch.settlement.start([self.to_park(each) for each in positions])
+        with self.batch.lock:
+            parked = [positions[index] for index in settled.indexes]
+            self.batch.parked_behind.update(parked)
+            self.batch.schedule.settle_behind(parked)
+            if position in parked:
+                self.batch.schedule.settle(position)
+            return position in parked
+
+    def begin_attempt(self, position: int) -> Verdict | None:
+        verdict = self.batch.settlement.begin_attempt(
+            self.to_park(position), hold_ms=self._hold_ms(position)
+        )
+        if verdict is not None:
+            self.batch.count_attempt(position, ProcessCrashed(), 0.0)
+        return verdict
+
+    def judge(self, position: int, error: Exception, *, last: bool) -> Verdict:
+        settlement, attempts = self.batch.settlement, self.batch.attempts[position]
+        if last and settlement.lot is not None:
+            settlement.lot = settlement.lot.until(self.batch.deadline.answer_s)
+        record, first = self.to_park(position), attempts.first_error
+        hold_ms = self._hold_ms(position)
+        try:
+            return settlement.finish(
+                record, error, attempts.count, last=last, first_error=first, hold_ms=hold_ms
+            )
+        except ParkingError as rejection:
+            return cannot_park(rejection)
+
+    def to_park(self, position: int) -> Record:
+        record = self.batch.records.record(position)
+        if self.batch.source is None:
+            return record
+        return self.batch.source.to_park(record, self.batch.records)
+
+    def _hold_ms(self, position: int) -> float:
+        """How long a redrive of this record could overtake earlier ones that the function has yet
+        to write. Only ``entrypoint`` knows when the function returns."""
+        if self.batch.source is None:
+            return 0.0
+        is_first = self._first_positions[self.batch.records.keys[position]] == position
+        if is_first and not self.batch.source.is_partly_processed:
+            return 0.0
+        left_s = self.batch.deadline.answer_s - self.batch.clock.monotonic_s()
+        return DEFAULT_HOLD_MS if isinf(left_s) else max(1.0, left_s * 1000)
+
+    @cached_property
+    def _first_positions(self) -> dict[str, int]:
+        return {
+            key: position for position, key in reversed(list(enumerate(self.batch.records.keys)))
+        }
+
+
+def cannot_park(error: ParkingError) -> Verdict:
+    return Verdict(Action.STOP, f"cannot park: {reason_of(error)}")
