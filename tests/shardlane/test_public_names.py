@@ -17,6 +17,7 @@ PUBLIC = {
     "KeyedBatchProcessor",
     "Outage",
     "Park",
+    "PartialFailure",
     "ParkingError",
     "ParkingLot",
     "Record",

@@ -107,7 +107,7 @@ def starts_although_the_quarantine_is_unknown(patch: pytest.MonkeyPatch) -> None
 
 
 def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OpenLot, "first_page", lambda *_: Lookup({}, truncated=False))
+    patch.setattr(OpenLot, "look_up", lambda *_: Lookup({}, truncated=False))
 
 
 class _Deaf(set[str]):

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from shardlane.policy import Drop as Drop
     from shardlane.policy import FailurePolicy as FailurePolicy
     from shardlane.policy import Park as Park
+    from shardlane.policy import PartialFailure as PartialFailure
     from shardlane.processor import KeyedBatchProcessor as KeyedBatchProcessor
     from shardlane.record import PARTITION_KEY_HEADER as PARTITION_KEY_HEADER
     from shardlane.record import Record as Record
@@ -38,7 +39,7 @@ _HOMES = {
     "batch.event": ("is_redrive",),
     "outage": ("Outage",),
     "backoff": ("Backoff",),
-    "policy": ("Drop", "FailurePolicy", "Park"),
+    "policy": ("Drop", "FailurePolicy", "Park", "PartialFailure"),
     "processor": ("KeyedBatchProcessor",),
     "record": ("PARTITION_KEY_HEADER", "Record"),
 }
@@ -55,6 +56,7 @@ __all__ = [
     "Park",
     "ParkingError",
     "ParkingLot",
+    "PartialFailure",
     "Record",
     "SettingsError",
     "ShardlaneError",

@@ -28,6 +28,8 @@ class Credit:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self.now_s = now_s
         self._lock = threading.Lock()
+        self.successes = 0
+        """The number of records that this process has handled."""
         self._earned = SUCCESS
         self._granted = 0
         """Credit that came from time."""
@@ -41,6 +43,7 @@ class Credit:
         if count <= 0:
             return
         with self._lock:
+            self.successes += count
             self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
             self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
             for _ in range(min(count, len(self._retrying))):
@@ -55,6 +58,21 @@ class Credit:
         with self._lock:
             self._prepaid.pop(record_id, None)
             _remember(self._retrying, record_id)
+
+    def prepay(self, record_id: Hashable) -> None:
+        """Let the record be settled free of charge, because another limit has admitted it."""
+        with self._lock:
+            _remember(self._prepaid, record_id)
+
+    @property
+    def balance(self) -> int:
+        return self._earned
+
+    def inherit(self, balance: int) -> None:
+        """Continue with the balance of a process that ended, unless this one has earned its own."""
+        with self._lock:
+            if not self.successes:
+                self._earned = min(self._earned, balance)
 
     def is_short(self, *, outage: bool) -> bool:
         """Return whether another success is needed to pay for such a failure."""

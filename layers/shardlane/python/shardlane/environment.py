@@ -6,11 +6,21 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from shardlane.errors import SettingsError
+from shardlane.outage import Outage
 from shardlane.policy import FailurePolicy, OnFailure
 from shardlane.validation import check_choice
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
+
+
+class _PolicyByClass(dict[type[Exception], FailurePolicy]):
+    """Supplies the policy for ``Outage`` without an entry, which would override a new default."""
+
+    def __missing__(self, kind: type[Exception]) -> FailurePolicy:
+        if kind is not Outage:
+            raise KeyError(kind)
+        return self[Exception]
 
 
 def failure_policy(environ: Mapping[str, str]) -> OnFailure:
@@ -40,7 +50,7 @@ def failure_policy(environ: Mapping[str, str]) -> OnFailure:
     if lot is None:
         missing = [name for name in ("PARKING_TABLE", "PARKING_CONSUMER") if not environ.get(name)]
         raise SettingsError(f"{' and '.join(missing)} must be set when FAILURE_POLICY is 'park'")
-    return {Exception: FailurePolicy.park(lot)}
+    return _PolicyByClass({Exception: FailurePolicy.park(lot)})
 
 
 def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:

@@ -42,7 +42,17 @@ class BadRecord(ShardlaneError, ValueError):
 
 
 class HandlerTimeout(ShardlaneError):
-    """A handler was still running at the invocation's deadline. This is not an outage."""
+    """A handler was still running at its deadline.
+
+    Args:
+        stack: Where the handler was at that time. It replaces the frames of the traceback.
+        is_outage: Whether no other record succeeded, so that a dependency may be the cause.
+    """
+
+    def __init__(self, *args: object, stack: str = "", is_outage: bool = False) -> None:
+        super().__init__(*args)
+        self.stack = stack
+        self.is_outage = is_outage
 
 
 class ProcessCrashed(ShardlaneError):

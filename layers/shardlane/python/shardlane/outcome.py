@@ -45,6 +45,12 @@ class BatchOutcome(NamedTuple):
     before this batch."""
     first_unsettled: str | None
     """The lowest unsettled sequence number, which is the one reported to Lambda."""
+    recovered: int = 0
+    """Records that were handled after a failed call in this batch."""
+    recovered_reason: str = ""
+    """The error of the first of those calls."""
+    needs_successes: bool = False
+    """Whether a record cannot be dropped until another record succeeds."""
 
     @property
     def unsettled(self) -> int:

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardlane.backoff import Backoff as Backoff
-from shardlane.errors import BadRecord, SettingsError
+from shardlane.errors import BadRecord, HandlerTimeout, SettingsError
 from shardlane.outage import Outage, OutagePredicate, is_outage
 from shardlane.tracebacks import (
     MAX_REASON_CHARACTERS,
@@ -74,6 +74,47 @@ class Park(Outcome):
     """
 
 
+class PartialFailure(Exception):
+    """Raise this from a bulk handler if the sink accepted only some of the records.
+
+    Each error goes to the failure policy for its record alone. The other records count as handled,
+    unless they follow a failed record of their key. Use ``unique_keys=True`` to rule that out.
+
+    Args:
+        errors: An exception for each rejected record, by its index in the list that the handler
+            received. If the mapping is empty or has an invalid entry, no record is settled.
+
+    Example:
+        ```python
+        raise PartialFailure({3: Outage("throttled"), 7: ValueError("unknown field")})
+        ```
+    """
+
+    def __init__(self, errors: Mapping[int, Exception] | None = None) -> None:
+        # Raising here would produce an ordinary error, for which a policy could drop records.
+        super().__init__(errors)
+        self.errors = dict(errors) if isinstance(errors, Mapping) else {}
+        self._message = "only a bulk handler can report rejected records"
+
+    def __str__(self) -> str:
+        return self._message
+
+    def check(self, count: int) -> bool:
+        """Return whether ``errors`` is valid for a call with ``count`` records. The message of
+        this exception then describes the result."""
+        problem = "" if self.errors else "errors must map at least one index to an exception"
+        for index, error in self.errors.items():
+            is_integer = hasattr(index, "__index__") and not isinstance(index, bool)
+            if not (is_integer and 0 <= index < count):
+                got = index if is_integer else type(index).__name__
+                problem = f"each index must be an integer from 0 to {count - 1}, got {got}"
+            elif not isinstance(error, Exception) or isinstance(error, PartialFailure):
+                got = type(error).__name__
+                problem = f"index {index} must map to that record's exception, got {got}"
+        self._message = problem or f"{len(self.errors)} of {count} records were rejected"
+        return not problem
+
+
 class Action(Enum):
     """The next step for a record after a failed attempt."""
 
@@ -94,6 +135,8 @@ class Verdict(NamedTuple):
     """Whether the record stays unsettled only because too many keys are failing."""
     outage: bool = False
     """Whether the error is classified as an outage."""
+    needs_successes: bool = False
+    """Whether the record cannot be dropped until another record succeeds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +223,7 @@ class FailurePolicy:
 
         During an outage the record stays unsettled instead, unless ``on_failure`` assigns this
         policy to ``Outage`` or to a more specific exception class than ``Exception``. The same
-        applies after 100 to 500 failures without a success, except for ``BadRecord``.
+        applies when many records fail and none succeeds, except for ``BadRecord``.
         """
         return cls(Action.DROP, attempts, backoff, is_outage=is_outage)
 
@@ -208,6 +251,8 @@ class Policies:
 
     def is_outage(self, error: Exception) -> bool:
         """Classify an error with the user's predicates and the built-in rules."""
+        if isinstance(error, HandlerTimeout) and error.is_outage:
+            return True
         return not isinstance(error, Outcome) and is_outage(error, self._predicates)
 
     def of(self, error: Exception) -> FailurePolicy:
@@ -241,6 +286,8 @@ class Policies:
             if self.lot is None:
                 return Verdict(Action.STOP, f"not parked because there is no parking lot: {reason}")
             return Verdict(Action.PARK, reason)
+        if isinstance(error, PartialFailure):  # A valid one is replaced by the errors in it.
+            return Verdict(Action.STOP, self.reason(error))
         outage = self.is_outage(error)
         policy, reason = self._by_class[self._nearest(error, outage)], self.reason(error, first)
         if failures < policy.attempts and not last:
@@ -250,7 +297,7 @@ class Policies:
 
     def reason(self, error: BaseException, first: BaseException | None = None) -> str:
         """Describe an error in one line, with the ``first`` attempt's error if that differs."""
-        messages = self.error_messages or isinstance(error, Outcome)
+        messages = self.error_messages or isinstance(error, Outcome | PartialFailure)
         return self._with_first(reason_of(error, messages=messages), error, first)
 
     def traceback(self, error: BaseException, first: BaseException | None = None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
@@ -12,6 +12,7 @@ from shardlane.credit import Credit
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
+from shardlane.rules import DropLimit
 
 if TYPE_CHECKING:
     from shardlane.parking.keys import ParkedKey
@@ -25,7 +26,6 @@ DRAIN_FACTOR = 2
 """A batch redrives this many records of a flowing key for each one that it parks."""
 RECOUNT_S = 1.0
 """How long a count of the parked keys is used for ``max_parked_keys``."""
-_NO_CREDIT_TO_DROP = "no record succeeds; fix the handler, or add this error's class to on_failure"
 
 
 class KeySet(Protocol):
@@ -55,7 +55,7 @@ class Settlement:
         draw: Returns a random number in [0, 1).
         credit: The credit of the process, which outlives a batch.
         parked_keys: The keys whose records are parked instead of handled.
-        window_s: The period to which ``max_new_keys`` applies; by default the whole lifetime.
+        window_s: The period to which the limits per batch apply; by default the whole lifetime.
     """
 
     def __init__(
@@ -73,6 +73,7 @@ class Settlement:
         self.draw = draw
         self.credit = credit
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
+        self._drops = DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
         self._window_s = math.inf if window_s is None else window_s
         self._window_end_s = -math.inf
@@ -87,13 +88,16 @@ class Settlement:
     def look_up(self, keys: Iterable[str]) -> Lookup:
         """Read which of a batch's keys are parked. No handler may start before this succeeds."""
         assert self.lot is not None
-        found = self.lot.first_page()
-        if found.truncated:
-            found.keys |= self.lot.find(key for key in set(keys) if key not in found.keys)
+        found = self.lot.look_up(keys)
         for key in found.keys:
             self.parked_keys.add(key)
         self._found = found
         return found
+
+    @property
+    def notes(self) -> Mapping[str, int]:
+        """The names of the notes that ``look_up`` has seen, with the time of each."""
+        return {} if self._found is None else self._found.notes
 
     @property
     def parked_count(self) -> int | None:
@@ -161,9 +165,11 @@ class Settlement:
         last: bool = False,
         first_error: Exception | None = None,
         hold_ms: float = 0,
+        batch_keys: int = 0,
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
-        the verdict. ``last`` means that there is no time for another attempt.
+        the verdict. ``last`` means that there is no time for another attempt. ``batch_keys`` is
+        the number of different keys in the batch.
 
         ``hold_ms`` is for a key with an earlier record whose effects are not durable until the
         function returns. It keeps redrives away until ``release_holds``. If the function fails
@@ -172,26 +178,30 @@ class Settlement:
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
-                self.credit.retrying(_record_id(record))
-        elif verdict.action is Action.PARK or (
-            verdict.action is Action.DROP and not self.policies.is_expected(error)
-        ):
+                self.credit.retrying(record_id(record))
+        elif verdict.action is Action.PARK:
             verdict = self._within_limits(record, verdict)
+        elif verdict.action is Action.DROP:
+            cause = self._drops.objection(record_id(record), record.order_key, error, batch_keys)
+            if cause:
+                return _kept(verdict, f"Not dropped: {cause}")._replace(needs_successes=True)
         if verdict.action is not Action.PARK:
             return verdict
         traceback = self.policies.traceback(error, first_error)
         return self._park(record, verdict, attempts, traceback, hold_ms)
 
-    def release_holds(self, until_s: float) -> None:
-        """Release the holds from ``hold_ms``. Any that remain at the deadline expire."""
+    def release_holds(self, until_s: float, keep: Collection[str] = ()) -> None:
+        """Release the holds from ``hold_ms``, except those of the keys in ``keep``. Any that
+        remain expire."""
         if self.lot is not None and self.lot.held:
+            self.lot.held[:] = [each for each in self.lot.held if each.key not in keep]
             with suppress(ParkingError):
                 self.lot.until(until_s).release_holds()
 
     def _within_limits(self, record: Record, verdict: Verdict) -> Verdict:
-        """Return the verdict to park or drop, or ``STOP`` if a limit forbids it."""
-        parks, lot = verdict.action is Action.PARK, self.policies.lot
-        max_parked = lot.max_parked_keys if parks and lot is not None else None
+        """Return the verdict to park, or ``STOP`` if a limit forbids it."""
+        lot = self.policies.lot
+        max_parked = lot.max_parked_keys if lot is not None else None
         max_new = self.policies.max_new_keys
         if max_parked is not None:
             self._recount(max_parked)
@@ -201,12 +211,11 @@ class Settlement:
             elif max_new is not None and not self._admits_new_key(record.order_key, max_new):
                 cause = f"max_new_keys={max_new} is reached"
             elif not self._pays(record, verdict):
-                cause = "too many keys are failing" if parks else _NO_CREDIT_TO_DROP
+                cause = "too many keys are failing"
             else:
-                self._table_count += parks
+                self._table_count += 1
                 return verdict
-        reason = f"Not {'parked' if parks else 'dropped'}: {cause}. {verdict.reason}"
-        return verdict._replace(action=Action.STOP, reason=reason, too_many_fail=True)
+        return _kept(verdict, f"Not parked: {cause}")
 
     def _recount(self, limit: int) -> None:
         assert self.lot is not None
@@ -231,8 +240,7 @@ class Settlement:
     def _pays(self, record: Record, verdict: Verdict) -> bool:
         if self.policies.max_new_keys is not None and not verdict.outage:
             return True  # The explicit limit alone sets the pace for bad records.
-        reversible = verdict.action is Action.PARK
-        return self.credit.spend(_record_id(record), outage=verdict.outage, reversible=reversible)
+        return self.credit.spend(record_id(record), outage=verdict.outage, reversible=True)
 
     def _park(
         self, record: Record, verdict: Verdict, attempts: int, traceback: str, hold_ms: float
@@ -253,5 +261,10 @@ class Settlement:
         return Verdict(Action.RETRY, verdict.reason)
 
 
-def _record_id(record: Record) -> tuple[str, int]:
+def _kept(verdict: Verdict, cause: str) -> Verdict:
+    reason = f"{cause}. {verdict.reason}"
+    return verdict._replace(action=Action.STOP, reason=reason, too_many_fail=True)
+
+
+def record_id(record: Record) -> tuple[str, int]:
     return record.sequence_number, record.sub_sequence_number

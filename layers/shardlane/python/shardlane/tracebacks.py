@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import linecache
 import re
+import sys
 import threading
 from math import inf
-from traceback import walk_tb
+from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any
+
+from shardlane.errors import HandlerTimeout
 
 MAX_REASON_CHARACTERS = 300
 MAX_TRACEBACK_BYTES = 4_000
@@ -19,6 +22,7 @@ _MAX_MESSAGE_CHARACTERS = 10_000
 _MAX_EXCEPTIONS = 5
 _MAX_VALIDATION_ERRORS = 3
 _MAX_FRAMES = 20
+_HANDLER_CALLERS = ("shardlane.calls", "shardlane.batch.executors")
 
 # Matched as text, because applications copy these messages into exceptions of their own.
 _PYDANTIC_INPUT = r"(?s), input_value=.*?(?:(?=, input_type=\w+\])|\Z)"
@@ -93,22 +97,49 @@ def traceback_of(
     return "\n".join(sections)
 
 
+def stack_of(thread_id: int, coroutine: Any = None) -> str:
+    """Return where a running call is now, for ``HandlerTimeout``. Any thread can call this.
+
+    For an async call, pass its task's coroutine and the thread of the event loop.
+    """
+    frames: list[tuple[FrameType, int]] = []
+    if coroutine is not None and not coroutine.cr_running:
+        while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
+            frames.append((frame, frame.f_lineno))
+            coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
+    elif (frame := sys._current_frames().get(thread_id)) is not None:
+        frames = list(walk_stack(frame))[::-1]
+    callers = (
+        index
+        for index, (frame, _) in enumerate(frames, 1)
+        if frame.f_globals.get("__name__") in _HANDLER_CALLERS
+    )
+    return "\n".join(_frame_lines(frames[max(callers, default=0) :], MAX_TRACEBACK_BYTES // 2))
+
+
 def _section(heading: str, error: BaseException, messages: bool, max_bytes: int) -> str:
-    """Format one exception. Frames are omitted from the middle until the text fits, because the
-    outer frames show the handler and the inner ones show the error."""
-    frames = list(walk_tb(error.__traceback__))
+    reason = _truncated(reason_of(error, messages=messages), max_bytes // 2)
+    room_bytes = max_bytes - len(f"{heading}\n\n{reason}".encode())
+    if isinstance(error, HandlerTimeout) and error.stack:
+        lines = [_truncated(error.stack, room_bytes)]
+    else:
+        lines = _frame_lines(list(walk_tb(error.__traceback__)), room_bytes)
+    return _truncated("\n".join([heading, *lines, reason]), max_bytes)
+
+
+def _frame_lines(frames: list[tuple[FrameType, int]], max_bytes: int) -> list[str]:
+    """Frames are omitted from the middle until the text fits, because the outer frames show the
+    handler and the inner ones show the error."""
     while frames and frames[0][0].f_globals.get("__name__", "").startswith("shardlane."):
         del frames[0]  # The code that called the handler.
-    reason = _truncated(reason_of(error, messages=messages), max_bytes // 2)
     for count in range(min(len(frames), _MAX_FRAMES), -1, -1):
         outer, omitted = (count + 1) // 2, len(frames) - count
         lines = [_frame(*each) for each in (*frames[:outer], *frames[outer + omitted :])]
         if omitted:
             lines.insert(outer, f"  [frames omitted: {omitted}]")
-        text = "\n".join([heading, *lines, reason])
-        if len(text.encode(errors="replace")) <= max_bytes:
+        if len("\n".join(lines).encode(errors="replace")) <= max_bytes:
             break
-    return _truncated(text, max_bytes)
+    return lines
 
 
 def _frame(frame: FrameType, number: int | None) -> str:

@@ -109,7 +109,7 @@ class Failures:
         """Whether to run a later record before stopping for lack of credit. Otherwise a burst of
         failures would block the healthy records that prove it is not an outage."""
         return (
-            self.batch.credit.is_short(outage=refusal.outage)
+            (refusal.needs_successes or self.batch.credit.is_short(outage=refusal.outage))
             and self.probes.isdisjoint(self.batch.errors)
             and self.batch.may_start(self.batch.clock.monotonic_s() + 2 * ran_s)
             and bool(self._untried())

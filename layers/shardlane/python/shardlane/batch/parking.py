@@ -59,7 +59,13 @@ class Parking:
         hold_ms = self._hold_ms(position)
         try:
             return settlement.finish(
-                record, error, attempts.count, last=last, first_error=first, hold_ms=hold_ms
+                record,
+                error,
+                attempts.count,
+                last=last,
+                first_error=first,
+                hold_ms=hold_ms,
+                batch_keys=len(self._first_positions),
             )
         except ParkingError as rejection:
             return cannot_park(rejection)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.bulk import BulkSizes
@@ -82,7 +82,7 @@ class Batch:
         self.key_errors: dict[int, Exception] = {}
         self._first_failures: list[Failure] = []
         self._failed = self._dropped = self._parked = self._retries = 0
-        self._too_many_fail = False
+        self._too_many_fail = self._needs_successes = False
         self.blocked: str | None = None
         self.oldest_parked_ms: int | None = None
 
@@ -124,6 +124,7 @@ class Batch:
     def note_failure(self, position: int, verdict: Verdict) -> None:
         self._failed += 1
         self._too_many_fail |= verdict.too_many_fail
+        self._needs_successes |= verdict.needs_successes
         if self._failed > MAX_FAILURES_SHOWN:
             return
         failure = Failure(self.records.record(position), verdict.action, verdict.reason, 0)
@@ -137,15 +138,18 @@ class Batch:
         with self.lock:
             self.closed = True
 
-    def release_holds(self) -> None:
+    def release_holds(self, keep: Collection[str] = ()) -> None:
         """After the function returned, allow redrives of the keys that this batch parked."""
         until_s = min(self.deadline.answer_s, self.clock.monotonic_s() + RELEASE_TIMEOUT_S)
-        self.settlement.release_holds(until_s)
+        self.settlement.release_holds(until_s, keep)
 
     def outcome(self) -> BatchOutcome:
         with self.lock:
             unsettled = self.schedule.unsettled()
             received, parked = len(self.records.keys), self._parked + len(self.parked_behind)
+            recovered = [
+                each.first_error for at, each in self.attempts.items() if at not in self.errors
+            ]
         knows_parked = self.settlement.lot is not None and self.blocked is None
         return BatchOutcome(
             received=received,
@@ -161,6 +165,9 @@ class Batch:
             parked_keys=self.settlement.parked_count if knows_parked else None,
             oldest_parked_ms=self.oldest_parked_ms,
             first_unsettled=self._lowest(unsettled),
+            recovered=len(recovered),
+            recovered_reason=self.policies.reason(recovered[0]) if recovered else "",
+            needs_successes=self._needs_successes,
         )
 
     def _lowest(self, positions: Sequence[int]) -> str | None:

@@ -1,0 +1,162 @@
+"""The failure rules that Lambda, the worker and the KCL adapter share.
+
+1. A failed call of several records blames none of them, except those that ``PartialFailure`` names
+   (``partial_result``). Otherwise it is split, or waits out an outage (``after_failed_call``).
+2. A record that failed alone or was named gets the attempts of its policy (``Policies.judge``).
+3. It is then parked within the consumer's credit (``Settlement``), or dropped if ``DropLimit``
+   allows it. Otherwise it stays in the stream.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Hashable, Sequence
+from enum import Enum
+from typing import Final, NamedTuple
+
+from shardlane.calls import is_async
+from shardlane.credit import Credit
+from shardlane.environment import lot_of
+from shardlane.errors import HandlerTimeout
+from shardlane.policy import Action, FailurePolicy, OnFailure, PartialFailure, Policies
+from shardlane.validation import invalid
+
+PROBE_AFTER_S: Final = 15.0
+"""How long an outage can block a call before its records are suspected of causing it."""
+MAX_DROPPED_PERCENT: Final = 30
+MIN_DROPPED_KEYS: Final = 5
+
+OVERTAKEN_WARNING: Final = (
+    "PartialFailure named a record, and the sink accepted a later record of the same key in that "
+    "call, out of order. The later record is passed again. Set unique_keys=True to prevent this."
+)
+_BROKEN_HANDLER = "no record succeeds; fix the handler, or add this error's class to on_failure"
+
+
+def policies_of(on_failure: OnFailure | None, error_messages: bool = True) -> Policies:
+    """Build a consumer's policies. The lot that the environment names is read under every policy,
+    so that new records cannot overtake those that an earlier policy parked."""
+    on_failure = on_failure if on_failure is not None else FailurePolicy.stop()
+    policies = Policies(on_failure, error_messages=error_messages)
+    if policies.lot is None and "PARKING_TABLE" in os.environ:
+        policies.lot = lot_of(os.environ)
+    return policies
+
+
+def check_key_function(key: object) -> None:
+    """Raise ``SettingsError`` unless ``key`` is None or a synchronous function."""
+    if key is not None and (not callable(key) or is_async(key)):
+        raise invalid("key", "a synchronous function that takes a record", key)
+
+
+class PartialResult(NamedTuple):
+    """The records of a call by index, after a ``PartialFailure``."""
+
+    handled: list[int]
+    failed: dict[int, Exception]
+    """The first rejected record of each key. Its error goes to the policy."""
+    waiting: list[int]
+    """The records that follow a failed record of their key. They are passed again after it."""
+    has_overtaken: bool
+    """Whether the sink accepted one of the waiting records."""
+
+
+def partial_result(error: Exception | None, keys: Sequence[Hashable]) -> PartialResult | None:
+    """Apply a ``PartialFailure`` to a call whose records have these order keys.
+
+    Return None for any other error, and for an invalid ``PartialFailure``, which no policy settles.
+    """
+    if not isinstance(error, PartialFailure) or not error.check(len(keys)):
+        return None
+    handled, waiting, failed = [], [], {}
+    blocked: set[Hashable] = set()
+    for index, key in enumerate(keys):
+        if key in blocked:
+            waiting.append(index)
+        elif index in error.errors:
+            blocked.add(key)
+            failed[index] = error.errors[index]
+        else:
+            handled.append(index)
+    return PartialResult(handled, failed, waiting, any(at not in error.errors for at in waiting))
+
+
+class Remedy(Enum):
+    """The next step after a call of several records failed as a whole."""
+
+    SPLIT = "split"
+    """Pass the two halves separately."""
+    WAIT = "wait"
+    """Pass the records together again after a backoff."""
+    PROBE = "probe"
+    """As ``WAIT``, but pass the first record alone. Its success shows that the sink works."""
+
+
+def after_failed_call(
+    policies: Policies, error: Exception, *, blocked_s: float, others_succeed: bool
+) -> Remedy:
+    """Decide about a failed call of several records.
+
+    An outage is not split, which would multiply the calls to a sink that is down. However, one
+    record can look like an outage, and must not block the others if the policy could settle it.
+
+    Args:
+        blocked_s: The time since the start of the first failed call with these records.
+        others_succeed: Whether another call has succeeded since these records last waited.
+    """
+    if isinstance(error, PartialFailure):
+        return Remedy.WAIT
+    if not policies.is_outage(error):
+        return Remedy.SPLIT
+    if blocked_s < PROBE_AFTER_S or policies.of(error).action is Action.STOP:
+        return Remedy.WAIT
+    return Remedy.SPLIT if others_succeed else Remedy.PROBE
+
+
+class DropLimit:
+    """Decides whether a record that its policy would drop may be dropped. Threads may share it.
+
+    Args:
+        credit: The credit of the process, which limits drops across batches.
+        window_s: For a consumer without batches. A new batch then begins after each success, and
+            after this period. By default, the object's lifetime is one batch.
+    """
+
+    def __init__(self, policies: Policies, credit: Credit, window_s: float | None = None) -> None:
+        self._policies = policies
+        self._credit = credit
+        self._window_s = window_s
+        self._window_end_s = -math.inf
+        self._successes = credit.successes
+        self._keys: set[str] = set()
+        self._lock = threading.Lock()
+
+    def objection(self, record_id: Hashable, key: str, error: Exception, batch_keys: int) -> str:
+        """Return why the record must be kept. If the result is empty, the drop has been counted.
+
+        ``batch_keys`` is the number of different keys in the record's batch.
+        """
+        if isinstance(error, HandlerTimeout) and error.is_outage:
+            return "the call timed out while no other record succeeded"
+        if self._policies.is_expected(error):
+            return ""
+        with self._lock:
+            self._advance_window()
+            max_keys = max(MIN_DROPPED_KEYS, batch_keys * MAX_DROPPED_PERCENT // 100)
+            is_full = len(self._keys) >= max_keys and key not in self._keys
+            if is_full and self._credit.successes == self._successes:
+                return _BROKEN_HANDLER
+            if not self._credit.spend(record_id, outage=False, reversible=False):
+                return _BROKEN_HANDLER
+            self._keys.add(key)
+            return ""
+
+    def _advance_window(self) -> None:
+        if self._window_s is None:
+            return
+        now_s, successes = self._credit.now_s(), self._credit.successes
+        if successes != self._successes or now_s >= self._window_end_s:
+            self._keys.clear()
+            self._successes, self._window_end_s = successes, now_s + self._window_s
