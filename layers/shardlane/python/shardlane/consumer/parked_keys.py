@@ -13,6 +13,8 @@ from contextlib import contextmanager
 
 PAGE_KEYS = 1_000
 """With more parked keys than this, a worker looks up the keys that it receives."""
+MAX_LISTED_KEYS = 9_000
+"""It lists up to this many keys instead, once the lookups have cost as much as that would."""
 MAX_CACHED_KEYS = 10_000
 
 

@@ -50,7 +50,7 @@ def estimate_remaining(listed: int, last_hash: str) -> float:
 
 def next_page_size(listed: Collection[ParkedKey], last_hash: str, unresolved: int) -> int:
     """Return how many more keys to list, or 0 if getting the ``unresolved`` keys is cheaper."""
-    units_per_key = sum(map(_item_bytes, listed)) / len(listed) / READ_UNIT_BYTES
+    units_per_key = _units_per_key(listed)
     units = estimate_remaining(len(listed), last_hash) * units_per_key
     error = _STANDARD_ERRORS / math.sqrt(len(listed))
     if units * (1 - error) >= unresolved:
@@ -60,6 +60,20 @@ def next_page_size(listed: Collection[ParkedKey], last_hash: str, unresolved: in
         return affordable
     # The costs are too close to tell apart, so a page wastes little and improves the estimate.
     return min(affordable, _PAGE_GROWTH * len(listed))
+
+
+def listing_units(first_page: Lookup, max_keys: int) -> float:
+    """Estimate the cost of listing the whole lot. It is infinite if the first page is complete,
+    or if the lot seems to have more than ``max_keys``."""
+    if not first_page.truncated:
+        return math.inf
+    listed = first_page.keys.values()
+    count = len(listed) + estimate_remaining(len(listed), next(reversed(listed)).key_hash)
+    return count * _units_per_key(listed) if count <= max_keys else math.inf
+
+
+def _units_per_key(listed: Collection[ParkedKey]) -> float:
+    return sum(map(_item_bytes, listed)) / len(listed) / READ_UNIT_BYTES
 
 
 def _item_bytes(key: ParkedKey) -> int:

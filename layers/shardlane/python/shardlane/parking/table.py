@@ -4,33 +4,61 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from io import BytesIO
 from typing import Any
 
 import boto3
 from botocore import exceptions
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
+from botocore.parsers import ResponseParserError
 
 from shardlane.dynamodb import Item, typed
 from shardlane.errors import ParkingError, StoreUnavailable, is_transient
+from shardlane.parking.retries import abandonment, raise_if_abandoned
 
+MAX_CONNECTIONS = 300
+"""Each of a processor's 256 workers can make a request. Connections are opened on demand."""
+_EXPIRED_CODES = ("ExpiredToken", "RequestExpired", "RequestTimeTooSkewed")
+_TRANSIENT_ERRORS = (
+    exceptions.ConnectionError,
+    exceptions.HTTPClientError,
+    exceptions.IncompleteReadError,
+    exceptions.ChecksumError,
+    exceptions.CredentialRetrievalError,
+    exceptions.MetadataRetrievalError,
+    ResponseParserError,
+)
 _CONDITION_FAILED = "ConditionalCheckFailed"
 """The cancellation reason; the error of a single write has ``Exception`` at its end."""
 
 
 @contextmanager
 def parking_errors(where: str) -> Iterator[None]:
-    """Raises what ``botocore`` raises as ``StoreUnavailable`` or ``ParkingError``."""
+    """Enclose a request, and raise its errors as ``StoreUnavailable`` or ``ParkingError``."""
+    raise_if_abandoned()
     try:
         yield
     except ClientError as error:
-        kind = StoreUnavailable if is_transient(error.response) else ParkingError
-        raise kind(f"{where}: {error}") from error
-    except (exceptions.ConnectionError, exceptions.HTTPClientError) as error:
-        # No connection, or no answer in time.
+        may_pass = is_transient(error.response) or _is_expired(error)
+        raise (StoreUnavailable if may_pass else ParkingError)(f"{where}: {error}") from error
+    except _TRANSIENT_ERRORS as error:
         raise StoreUnavailable(f"{where}: {error}") from error
     except BotoCoreError as error:
         raise ParkingError(f"{where}: {error}") from error
+    except RuntimeError as error:
+        # botocore raises exactly this class when refreshed credentials are still expired.
+        if type(error) is not RuntimeError:
+            raise
+        raise StoreUnavailable(f"{where}: {error}") from error
+
+
+def _is_expired(error: ClientError) -> bool:
+    """Return whether new credentials or a new signature may be accepted."""
+    code = error.response.get("Error", {}).get("Code") or ""
+    if code == "InvalidSignatureException":
+        return "does not match" not in str(error)  # Only a wrong secret key is permanent.
+    return code.startswith(_EXPIRED_CODES)
 
 
 def _false_conditions(error: ClientError, where: str) -> list[bool]:
@@ -52,8 +80,39 @@ def _false_conditions(error: ClientError, where: str) -> list[bool]:
 
 def new_client(service: Any) -> Any:
     """Create a client that fails fast. The caller retries, because it knows the deadline."""
-    config = Config(connect_timeout=1, read_timeout=2, retries={"total_max_attempts": 1})
+    config = Config(
+        connect_timeout=1,
+        read_timeout=2,
+        retries={"total_max_attempts": 1},
+        max_pool_connections=MAX_CONNECTIONS,
+    )
     return boto3.client(service, config=config)
+
+
+class _GuardedBody(BytesIO):
+    """A request body, which is read only after name resolution and the TLS handshake."""
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        raise_if_abandoned()
+        return super().read(size)
+
+
+def _check_request(**_: Any) -> None:
+    raise_if_abandoned()
+
+
+def _guard_body(request: Any, event_name: str, **_: Any) -> None:
+    is_read = event_name.endswith(("Query", "GetItem"))
+    if not is_read and abandonment.get() is not None and isinstance(request.body, bytes):
+        request.body = _GuardedBody(request.body)
+
+
+def _withhold_abandoned_requests(client: Any) -> None:
+    """Check again after the steps in which a request can wait: for credentials, for a retry and
+    for a connection. Other users of the client are not affected."""
+    if hasattr(meta := getattr(client, "meta", None), "events"):
+        meta.events.register_last("before-send.dynamodb", _check_request, "shardlane-check")
+        meta.events.register_last("before-send", _guard_body, "shardlane-body")
 
 
 class Table:
@@ -65,6 +124,7 @@ class Table:
         self._may_batch_get = True
         with parking_errors(self.where):
             self.client = client or new_client("dynamodb")
+        _withhold_abandoned_requests(self.client)
 
     def get(self, key: Item) -> Item | None:
         item: Item | None = self._call("get_item", Key=key, ConsistentRead=True).get("Item")

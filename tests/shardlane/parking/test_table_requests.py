@@ -1,0 +1,140 @@
+"""The real DynamoDB client against a loopback server: deadlines, credentials and connections."""
+
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+import urllib3.util.connection
+from botocore.exceptions import CredentialRetrievalError, EndpointConnectionError
+
+from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.retries import StoreRetries
+from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
+from tests.shardlane.parking.test_lot import opened
+from tests.support.stepped_clock import SteppedClock
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        size = int(self.headers["Content-Length"])
+        if len(body := self.rfile.read(size)) < size:
+            return
+        self.server.requests.append(json.loads(body))
+        status, response = self.server.respond()
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(response).encode())
+
+    def log_message(self, *args):
+        pass
+
+
+class Server(ThreadingHTTPServer):
+    request_queue_size = 32
+
+
+@pytest.fixture
+def server(credentials, monkeypatch):
+    with Server(("127.0.0.1", 0), Handler) as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        server.requests, server.respond = [], lambda: (200, {})
+        server.store = DynamoDBParkingStore(TABLE)
+        server.events = server.store._table.client.meta.events
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.store._table.client.close()
+        server.shutdown()
+
+
+def lot_for(server, seconds):
+    clock = SteppedClock()
+    return opened(server.store, clock, until_s=clock.now_s + seconds)
+
+
+@pytest.mark.parametrize("stage", ["before-call", "before-sign", "connect"])
+def test_abandoned_write_is_never_sent(server, stage, monkeypatch):
+    thaw, connect = threading.Event(), urllib3.util.connection.create_connection
+
+    def freeze(*args, **kwargs):
+        assert thaw.wait(30)
+        return connect(*args, **kwargs) if stage == "connect" else None
+
+    if stage == "connect":
+        monkeypatch.setattr(urllib3.util.connection, "create_connection", freeze)
+    else:
+        server.events.register(stage, freeze)
+    before = set(threading.enumerate())
+    with pytest.raises(StoreUnavailable, match="did not respond"):
+        lot_for(server, 0.1).call(server.store.park_first, parked_key(), parked(0))
+    thaw.set()
+    for thread in set(threading.enumerate()) - before:
+        if thread.name == "shardlane-parking":
+            thread.join()
+    assert server.requests == []
+    lot_for(server, 30).write_note("shard", "x" * 100_000)
+    assert len(server.requests) == 1
+
+
+def test_no_call_starts_after_its_deadline():
+    clock, calls = SteppedClock(), []
+    with pytest.raises(StoreUnavailable, match="before a request was sent"):
+        StoreRetries(clock, lambda: 0.5, clock.now_s)(lambda: calls.append(1), blocking=True)
+    assert calls == []
+
+
+def test_deadline_error_names_the_last_connection_error(server):
+    lot = lot_for(server, 30)
+
+    def fail(**_):
+        raise EndpointConnectionError(endpoint_url="the-endpoint")
+
+    server.events.register("before-sign", fail)
+    lot.clock.sleep_s = lambda seconds: setattr(lot.clock, "now_s", lot.until_s)
+    with pytest.raises(StoreUnavailable, match=r"deadline.*Could not connect.*the-endpoint"):
+        lot.look_up([])
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "expected"),
+    [
+        ("ExpiredTokenException", "The security token is expired", StoreUnavailable),
+        ("InvalidSignatureException", "Signature expired", StoreUnavailable),
+        ("InvalidSignatureException", "Signature not yet current", StoreUnavailable),
+        ("InvalidSignatureException", "The signature does not match", ParkingError),
+        ("AccessDeniedException", "Not authorized", ParkingError),
+    ],
+)
+def test_expired_credentials_and_clock_skew_are_transient(server, code, message, expected):
+    server.respond = lambda: (400, {"__type": code, "message": message})
+    with pytest.raises(ParkingError, match=message) as caught:
+        server.store.park_first(parked_key(), parked(0))
+    assert caught.type is expected
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        CredentialRetrievalError(provider="container-role", error_msg="timed out"),
+        RuntimeError(
+            "Credentials were refreshed, but the refreshed credentials are still expired."
+        ),
+    ],
+)
+def test_failed_credential_refresh_is_transient(server, error):
+    def fail(**_):
+        raise error
+
+    server.events.register("before-sign", fail)
+    with pytest.raises(StoreUnavailable):
+        server.store.keys(CONSUMER)
+
+
+def test_concurrent_calls_discard_no_connection(server, caplog):
+    barrier = threading.Barrier(16)
+    server.respond = lambda: (200, {"arrival": barrier.wait(30)})
+    with ThreadPoolExecutor(16) as pool:
+        assert list(pool.map(server.store.key, [CONSUMER] * 16, [ALICE] * 16)) == [None] * 16
+    assert "pool is full" not in caplog.text
