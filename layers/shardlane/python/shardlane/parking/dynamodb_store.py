@@ -7,7 +7,7 @@ because it would delete payloads.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from shardlane.dynamodb import Item, plain, typed
@@ -18,8 +18,7 @@ from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayl
 from shardlane.parking.stores import Behind, First, OwnerCheck
 from shardlane.parking.table import Table, expression
 from shardlane.parking.table import parking_errors as parking_errors
-
-_Write = tuple[str, Mapping[str, Any]]
+from shardlane.parking.transactions import SharedOwnerCheck, Write
 
 _HELD = "holder = :holder"
 _SAME_REV = "rev = :rev"
@@ -171,6 +170,11 @@ class DynamoDBParkingStore:
             self._payloads.delete(*records)
         return removed
 
+    def delete_payload(self, record: Parked) -> None:
+        """Delete a payload that is stored apart from its record. Unlike ``remove``, this reports
+        every error. The call is idempotent, and optional for other stores."""
+        self._payloads.erase(record)
+
     def note_failure(self, failed: Parked) -> bool:
         names = ("attempts", "reason", "traceback", "first_reason", "first_traceback")
         update = "SET " + ", ".join(f"{name} = :{name}" for name in names)
@@ -239,9 +243,11 @@ class DynamoDBParkingStore:
     def delete_note(self, consumer: str, name: str) -> None:
         self._table.transact([("Delete", {"Key": each}) for each in _note_ids(consumer, name)])
 
-    def _write(self, owner: OwnerCheck | None, writes: list[_Write]) -> tuple[bool, list[bool]]:
+    def _write(self, owner: OwnerCheck | None, writes: list[Write]) -> tuple[bool, list[bool]]:
         """Return whether the owner check held, and which conditions of ``writes`` were false."""
-        checks: list[_Write] = [] if owner is None else [("ConditionCheck", owner)]
+        if isinstance(owner, SharedOwnerCheck):
+            return owner.write(self._table.transact, writes)
+        checks: list[Write] = [] if owner is None else [("ConditionCheck", owner)]
         failed = self._table.transact([*checks, *writes])
         return not any(failed[: len(checks)]), failed[len(checks) :]
 
@@ -253,7 +259,7 @@ class DynamoDBParkingStore:
         return None if item is None else _key_from(item)
 
 
-def _put_new(item: Item) -> _Write:
+def _put_new(item: Item) -> Write:
     return "Put", {"Item": item, "ConditionExpression": "attribute_not_exists(pk)"}
 
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 from weakref import WeakSet
 
 from shardlane.clock import Clock
 from shardlane.deprecation import renamed_argument, renamed_attribute, warn_deprecated
-from shardlane.errors import SettingsError, StoreUnavailable
+from shardlane.errors import ParkingError, SettingsError, StoreUnavailable
 from shardlane.parking.keys import SKEW_MS, ParkedKey, key_hash
 from shardlane.parking.lookup import Lookup as Lookup
 from shardlane.parking.lookup import next_page_size
@@ -108,6 +110,11 @@ class ParkingLot:
         self.max_parked_keys = max_parked_keys
         self._table = table
         self._store = store
+
+    @property
+    def location(self) -> tuple[str, object]:
+        """A value that is equal for two objects that name the same lot."""
+        return self.consumer, self._table or self._store
 
     def open(self) -> ParkingStore:
         """Return the lot's store. The first call creates the DynamoDB client."""
@@ -283,7 +290,8 @@ class OpenLot:
         if hold_ms:
             until_ms = round(key.since_ms + hold_ms + SKEW_MS)
             self.held.append(key := replace(key, holder=new_token(), hold_until_ms=until_ms))
-        result = self.call(self.store.park_first, key, parked, self.owner_check(parked.shard_id))
+        write = partial(self.store.park_first, key, parked, self.owner_check(parked.shard_id))
+        result = self._write(write, parked, First.PARKED)
         if result is First.NOT_OWNER:
             raise LostOwnership(_LOST_LEASE)
         if result is First.ALREADY_PARKED and self._unless_replay(parked) is not None:
@@ -353,9 +361,28 @@ class OpenLot:
                         pending.popitem()
                 raise
 
-        result = self.call(write)
+        result = self._write(write, next(iter(pending.values())), Behind())
         if result.not_owner:
             raise LostOwnership(_LOST_LEASE)
+        return result
+
+    def _write(self, write: Callable[[], T], parked: Parked, success: T) -> T:
+        """Park a record. If that is rejected, delete the payload that was uploaded for it, unless
+        an earlier attempt had no response and may yet store the record."""
+        attempts = 0
+
+        def attempt() -> T:
+            nonlocal attempts
+            attempts += 1
+            return write()
+
+        result = self.call(attempt)
+        is_rejected = result != success and attempts == 1
+        if parked.parts and is_rejected and hasattr(self.store, "delete_payload"):
+            with suppress(ParkingError):
+                occupant = self.call(self.store.occupant, parked)  # The client may retry too.
+                if occupant is None or occupant.rev != parked.rev:
+                    self.call(self.store.delete_payload, parked)
         return result
 
     def _remove_replays(self, pending: dict[int, Parked]) -> list[int]:

@@ -189,6 +189,9 @@ class MemoryParkingStore:
     def payload(self, record: Parked) -> bytes:
         return record.data if record.data is not None else b""
 
+    def delete_payload(self, record: Parked) -> None:
+        """Do nothing, because a payload is always stored with its record."""
+
     def count_attempt(self, consumer: str, hash_: str, place: str, token: str) -> int:
         with self._lock:
             tokens = self._attempts.setdefault((consumer, hash_, place), set())

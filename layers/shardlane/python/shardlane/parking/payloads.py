@@ -69,15 +69,25 @@ class LargePayloads:
         for record in records:
             self._undeleted.extend(_part_id(record, number) for number in range(record.parts))
             if record.stored is not None:
-                bucket, key, _ = record.stored
-                with suppress(ParkingError), parking_errors(f"bucket {bucket}"):
-                    self._s3_client().delete_object(Bucket=bucket, Key=key)
+                with suppress(ParkingError):
+                    self._delete_object(record.stored)
         while (part := self._next_undeleted()) is not None:
             try:
                 self._table.delete(part)
             except ParkingError:
                 self._undeleted.append(part)
                 return
+
+    def erase(self, record: Parked) -> None:
+        """Delete one payload completely, or raise ``ParkingError``."""
+        for number in range(record.parts):
+            self._table.delete(_part_id(record, number))
+        if record.stored is not None:
+            self._delete_object(record.stored)
+
+    def _delete_object(self, stored: StoredPayload) -> None:
+        with parking_errors(f"bucket {stored.bucket}"):
+            self._s3_client().delete_object(Bucket=stored.bucket, Key=stored.key)
 
     def _next_undeleted(self) -> Item | None:
         with self._lock:

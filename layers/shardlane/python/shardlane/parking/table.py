@@ -16,6 +16,7 @@ from botocore.parsers import ResponseParserError
 from shardlane.dynamodb import Item, typed
 from shardlane.errors import ParkingError, StoreUnavailable, is_transient
 from shardlane.parking.retries import abandonment, raise_if_abandoned
+from shardlane.parking.transactions import TransactionCancelled
 
 MAX_CONNECTIONS = 300
 """Each of a processor's 256 workers can make a request. Connections are opened on demand."""
@@ -72,7 +73,8 @@ def _false_conditions(error: ClientError, where: str) -> list[bool]:
     reasons: list[Any] = error.response.get("CancellationReasons", [])
     codes = [reason.get("Code", "None") for reason in reasons]
     if is_transient(error.response):
-        raise StoreUnavailable(f"{where}: transaction cancelled: {', '.join(codes)}") from error
+        message = f"{where}: transaction cancelled: {', '.join(codes)}"
+        raise TransactionCancelled(message, codes) from error
     if set(codes) - {"None"} != {_CONDITION_FAILED}:
         raise ParkingError(f"{where}: transaction rejected: {error}") from error
     return [code == _CONDITION_FAILED for code in codes]

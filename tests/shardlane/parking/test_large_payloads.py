@@ -1,0 +1,52 @@
+"""The parts of a large payload belong to exactly one record."""
+
+import pytest
+
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from tests.shardlane.parking.hooked_store import hooked
+from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked
+from tests.shardlane.parking.test_dynamodb_parking import client_error, items
+from tests.shardlane.parking.test_lot import opened, record
+from tests.shardlane.parking.test_throttled_table import Proxy
+
+LARGE = b"a" * 400_000
+
+
+def test_interrupted_upload_is_not_resumed_with_another_payload(dynamodb):
+    class Interrupted(Proxy):
+        def put_item(self, **request):
+            self.calls["puts"] += 1
+            if self.calls["puts"] == 2:
+                raise client_error("ThrottlingException")
+            return self.client.put_item(**request)
+
+    store = DynamoDBParkingStore(TABLE, client=Interrupted(dynamodb))
+    with pytest.raises(StoreUnavailable):
+        store.fitted(parked(0, data=LARGE))
+    other = store.fitted(parked(0, data=b"b" * 400_000, rev="other"))
+    assert store.payload(other).count(b"b") == 400_000
+
+
+def test_rejected_parking_leaves_no_parts(dynamodb):
+    lot = opened(dynamodb)
+    assert lot.park_behind([record(0, data=LARGE)]).lifted
+    assert items(dynamodb) == []
+    for position in (0, 0, 1):  # The record, its replay, and a record of a parked key.
+        lot.park_first(record(position, data=LARGE), "bad", 1)
+    assert items(dynamodb).count("part") == 2
+    assert [dynamodb.payload(each) for each in dynamodb.parked(CONSUMER, ALICE)] == [LARGE]
+
+
+def test_parts_survive_a_lost_response(dynamodb):
+    unanswered = {"park_first", "park_behind"}
+
+    def lose_response(name):
+        if name in unanswered:
+            unanswered.remove(name)
+            raise StoreUnavailable("timed out")
+
+    lot = opened(hooked(dynamodb, lambda name: None, lose_response))
+    lot.park_first(record(0, data=LARGE), "bad", 1)
+    lot.park_behind([record(1, data=LARGE)])
+    assert [dynamodb.payload(each) for each in dynamodb.parked(CONSUMER, ALICE)] == [LARGE] * 2
