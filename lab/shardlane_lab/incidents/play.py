@@ -47,6 +47,8 @@ class IncidentResult:
     out_of_order: int
     max_parked_keys: int
     max_parked_per_hour: int
+    table_requests: int = 0
+    throttled_requests: int = 0
 
 
 def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1) -> IncidentResult:
@@ -96,7 +98,7 @@ class _Backlog:
 
 
 def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) -> IncidentResult:
-    records, parked_s = simulation.records, sorted(simulation.parked_at_s)
+    records, parked_s = simulation.records, sorted(simulation.table.parked_at_s)
     unhandled = [each for each in records if each.done_s is None]
     waits_s = (
         (each.done_s or simulation.now_s) - each.arrival_s
@@ -117,4 +119,6 @@ def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) ->
         out_of_order=simulation.inversions,
         max_parked_keys=simulation.max_parked_keys,
         max_parked_per_hour=max(per_hour, default=0),
+        table_requests=simulation.table.requests,
+        throttled_requests=simulation.table.throttled,
     )

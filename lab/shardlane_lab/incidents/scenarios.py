@@ -60,6 +60,17 @@ def bad_release(keys: int = 5_000, fixed_s: int = 3_600) -> Incident:
     )
 
 
+def broken_deployment(keys: int | None = None, fixed_s: int = 3_600) -> Incident:
+    """Without ``keys``, every record has a key of its own."""
+    return Incident(
+        title=f"Every record fails, with {f'{keys:,}' if keys else 'unique'} keys",
+        records_per_s=10,
+        key_of=lambda n: f"{BAD}-{n % keys if keys else n}",
+        traffic_s=fixed_s + 60,
+        fixed_s=fixed_s,
+    )
+
+
 def downstream_timeout(timeout_s: float = 10, seconds: int = 600) -> Incident:
     def time_out(environment: ExecutionEnvironment) -> None:
         environment.sleep_s(timeout_s)
@@ -137,10 +148,13 @@ def hopeless_keys(keys: int = 1_000, fixed_after_s: int = 30) -> Incident:
 INCIDENTS: Mapping[str, Incident] = {
     "bad-records": bad_records(),
     "bad-release": bad_release(),
+    "broken-deployment": broken_deployment(),
+    "broken-deployment-1000": broken_deployment(1_000),
     "timeout": downstream_timeout(),
     "tenant-down": tenant_down(),
     "database-down": database_down(),
     "crash": crash(),
     "hot-key": hot_key(),
+    "hot-key-150": hot_key(150),
     "hopeless-keys": hopeless_keys(),
 }

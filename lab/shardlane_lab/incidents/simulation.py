@@ -21,16 +21,16 @@ from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingErro
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.parking.redrive import redrive_event
-from shardlane.parking.stores import First, MemoryParkingStore
 from shardlane.policy import OnFailure
 from shardlane_lab.aws.mapping_config import MappingConfig
 from shardlane_lab.aws.trial import MappingTrial, TrialSettings
 from shardlane_lab.incidents.environment import ExecutionEnvironment, ProcessKilled
+from shardlane_lab.incidents.table import TABLE_CALL_S as TABLE_CALL_S
+from shardlane_lab.incidents.table import SimulatedTable
 from shardlane_lab.virtual_time import wall_ms
 
 CONSUMER = "incident"
 TIMEOUT_S = 30.0
-TABLE_CALL_S = 0.005
 REDRIVE_INTERVAL_S = 60.0
 BISECT_RETRIES = 3
 
@@ -90,13 +90,9 @@ class Simulation:
         self.records: list[SentRecord] = []
         self.inversions = 0
         """Handler calls that started before an earlier record of the same key was handled."""
-        self.parked_at_s: list[float] = []
-        """The times at which keys were parked."""
-        self.parked_keys = 0
-        self.max_parked_keys = 0
+        self.table = SimulatedTable()
         self._consumer, self._fault = consumer, fault
         self._random = Random(f"{seed}/waits")
-        self._store = MemoryParkingStore()
         self._unhandled: dict[str, deque[SentRecord]] = defaultdict(deque)
         self._indexes: dict[str, int] = {}
         self._idle: list[tuple[ExecutionEnvironment, _Function]] = []
@@ -116,6 +112,14 @@ class Simulation:
     @property
     def now_s(self) -> float:
         return self._trial.now_s
+
+    @property
+    def parked_keys(self) -> int:
+        return self.table.parked_keys
+
+    @property
+    def max_parked_keys(self) -> int:
+        return self.table.max_parked_keys
 
     def put(self, keys: Sequence[str]) -> None:
         """Put one record for each key."""
@@ -153,7 +157,7 @@ class Simulation:
     async def _run_schedule(self) -> None:
         for due_s in count(REDRIVE_INTERVAL_S, REDRIVE_INTERVAL_S):
             await asyncio.sleep(due_s - self.now_s)
-            if not self.parked_at_s:
+            if not self.table.parked_at_s:
                 continue  # Only a consumer that parks has a schedule.
             with contextlib.suppress(Exception):  # _invoke keeps the unexpected ones.
                 event = redrive_event(source_arn=self._trial.stream_arn, time_ms=wall_ms())
@@ -186,7 +190,7 @@ class Simulation:
         if consumer.on_failure is None:
             processor = BatchProcessor(EventType.KinesisDataStreams)
             return environment, function
-        store: Any = _TimedStore(self._store, environment, self._count_keys)
+        store = self.table.client(environment)
         processor = KeyedBatchProcessor(
             on_failure=consumer.on_failure(ParkingLot(consumer=CONSUMER, store=store)),
             clock=environment,
@@ -195,14 +199,6 @@ class Simulation:
         )
         processor.metrics = None
         return environment, processor.entrypoint(function) if consumer.entrypoint else function
-
-    def _count_keys(self, method: str, result: object, now_s: float) -> None:
-        if result is First.PARKED:
-            self.parked_at_s.append(now_s)
-            self.parked_keys += 1
-            self.max_parked_keys = max(self.max_parked_keys, self.parked_keys)
-        elif method == "lift" and result:
-            self.parked_keys -= 1
 
     def _handle(self, record: SentRecord, environment: ExecutionEnvironment) -> None:
         unhandled = self._unhandled.get(record.key)
@@ -216,30 +212,3 @@ class Simulation:
             self._unhandled[record.key].remove(record)
             if not unhandled:
                 del self._unhandled[record.key]
-
-
-class _TimedStore:
-    """The shared parking table as one process sees it: every request takes time."""
-
-    _WITHOUT_REQUEST = ("fitted", "payload")  # Small payloads are part of the record's item.
-
-    def __init__(
-        self,
-        store: MemoryParkingStore,
-        environment: ExecutionEnvironment,
-        observe: Callable[[str, object, float], None],
-    ) -> None:
-        self._store, self._environment, self._observe = store, environment, observe
-
-    def __getattr__(self, name: str) -> Any:
-        member = getattr(self._store, name)
-        if not callable(member) or name in self._WITHOUT_REQUEST:
-            return member
-
-        def request(*args: Any, **kwargs: Any) -> Any:
-            self._environment.sleep_s(TABLE_CALL_S)
-            result = member(*args, **kwargs)
-            self._observe(name, result, self._environment.monotonic_s())
-            return result
-
-        return request

@@ -1,0 +1,141 @@
+"""The simulated parking table: requests take time, and partitions throttle as DynamoDB's do.
+
+Every partition key is a partition of its own, which has no burst capacity and is never split.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from math import ceil
+from typing import Any
+
+from shardlane.clock import Clock
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.stores import First, MemoryParkingStore, Parked, ParkedKey
+
+TABLE_CALL_S = 0.005
+READ_UNITS_PER_S = 3_000
+WRITE_UNITS_PER_S = 1_000
+TRANSACTION_FACTOR = 2
+
+_RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 180, 100
+"""The approximate sizes of the items without their variable attributes."""
+_KEYS = "keys"
+_READS = frozenset(("keys", "key", "find_keys", "count_keys", "parked", "occupant", "hints"))
+_WITHOUT_REQUEST = ("fitted", "payload")  # Small payloads are part of the record's item.
+
+_Units = dict[str, int]
+"""Capacity units by partition."""
+
+
+class SimulatedTable:
+    """The items, capacity and statistics that all processes share."""
+
+    def __init__(self, store: MemoryParkingStore | None = None) -> None:
+        self.store = store or MemoryParkingStore()
+        self.requests = self.throttled = 0
+        self.parked_keys = self.max_parked_keys = 0
+        self.parked_at_s: list[float] = []
+        """The times at which keys were parked."""
+        self._used: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
+        """Consumed units by second and limit. Processes are not all in the same second."""
+
+    def client(self, clock: Clock) -> Any:
+        """Return the ``ParkingStore`` of the process that has this clock."""
+        return _Client(self, clock)
+
+    def request(self, now_s: float, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a method of the store, or raise ``StoreUnavailable`` without any effect."""
+        self.requests += 1
+        if method not in _READS:
+            self._consume(now_s, WRITE_UNITS_PER_S, _write_units(method, args))
+        result = getattr(self.store, method)(*args, **kwargs)
+        if method in _READS:
+            self._consume(now_s, READ_UNITS_PER_S, _read_units(method, args, result))
+        elif result is First.PARKED:
+            self.parked_at_s.append(now_s)
+            self.parked_keys += 1
+            self.max_parked_keys = max(self.max_parked_keys, self.parked_keys)
+        elif method == "lift" and result:
+            self.parked_keys -= 1
+        return result
+
+    def _consume(self, now_s: float, limit: int, units: _Units) -> None:
+        used = self._used[int(now_s), limit]
+        for partition, count in units.items():
+            if partition in used and used[partition] + count > limit:
+                self.throttled += 1
+                raise StoreUnavailable("the simulated table throttled the request")
+        used.update(units)
+        if len(self._used) > 200:
+            del self._used[next(iter(self._used))]
+
+
+class _Client:
+    def __init__(self, table: SimulatedTable, clock: Clock) -> None:
+        self._table, self._clock = table, clock
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self._table.store, name)
+        if callable(member) and name not in _WITHOUT_REQUEST:
+            member = self._timed(name)
+        setattr(self, name, member)
+        return member
+
+    def _timed(self, method: str) -> Callable[..., Any]:
+        def request(*args: Any, **kwargs: Any) -> Any:
+            self._clock.sleep_s(TABLE_CALL_S)
+            return self._table.request(self._clock.monotonic_s(), method, *args, **kwargs)
+
+        return request
+
+
+def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
+    """Items that are written once per run or per crash are not counted."""
+    factor, units = 1, {}
+    match method:
+        case "park_first":
+            factor = TRANSACTION_FACTOR
+            units = {_KEYS: 1, "hints 0": 1, args[0].key_hash: _kilobytes(args[1:2])}
+        case "park_behind":
+            factor, units = TRANSACTION_FACTOR, {_KEYS: 1, args[1]: _kilobytes(args[2])}
+        case "remove" | "note_failure":
+            factor = TRANSACTION_FACTOR if len(args) > 1 else 1
+            units = {args[0].key_hash: _kilobytes(args)}
+        case "acquire" | "extend" | "release" | "lift" | "reschedule":
+            units = {_KEYS: 1}
+        case "put_hint" | "delete_hint":
+            units = {f"hints {args[0].level}": 1}
+    return {partition: factor * count for partition, count in units.items()}
+
+
+def _read_units(method: str, args: tuple[Any, ...], result: Any) -> _Units:
+    partition, size_bytes = _KEYS, 0
+    match method:
+        case "find_keys":
+            return {_KEYS: len(result)}
+        case "keys":
+            size_bytes = sum(map(_key_bytes, result))
+        case "count_keys":
+            size_bytes = result * _KEY_BYTES
+        case "parked":
+            partition, size_bytes = args[1], sum(map(_record_bytes, result))
+        case "occupant":
+            partition, size_bytes = args[0].key_hash, _record_bytes(args[0])
+        case "hints":
+            partition, size_bytes = f"hints {args[1]}", len(result) * _HINT_BYTES
+    return {partition: max(1, ceil(size_bytes / 4_096))}
+
+
+def _kilobytes(records: Iterable[Parked]) -> int:
+    return sum(ceil(_record_bytes(record) / 1_024) for record in records)
+
+
+def _record_bytes(record: Parked) -> int:
+    texts = (record.key, record.reason, record.traceback, record.first_traceback)
+    return _RECORD_BYTES + len(record.data or b"") + sum(map(len, texts))
+
+
+def _key_bytes(key: ParkedKey) -> int:
+    return _KEY_BYTES + len(key.key) + len(key.reason)
