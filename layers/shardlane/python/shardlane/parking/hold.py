@@ -11,7 +11,7 @@ from shardlane.parking.keys import UNTRIED, ParkedKey, Tries
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.records import Parked, inline_bytes
 from shardlane.parking.selection import move_hint
-from shardlane.parking.stores import MAX_TRANSACTION_BYTES
+from shardlane.parking.stores import MAX_TRANSACTION_BYTES, MOST_BEHIND
 from shardlane.policy import Park
 
 PAGE_BYTES = 500_000
@@ -70,6 +70,11 @@ class Hold:
         self.tried_to_lift = False
         self.follows_call_failure = False
         """Whether the key last failed in a call that may have contained several records."""
+
+    @property
+    def needs_isolation(self) -> bool:
+        """Whether the key must run alone, one record at a time."""
+        return self.before.is_suspect and self.report.handled < MOST_BEHIND
 
     def renew(self, until_ms: int) -> bool:
         """Extend the hold and read the key's version. Return False if the hold is gone."""

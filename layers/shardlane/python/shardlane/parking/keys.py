@@ -6,6 +6,8 @@ import hashlib
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from shardlane.errors import HandlerTimeout, ProcessCrashed
+
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
 DAY_MS = 24 * HOUR_MS
@@ -24,6 +26,10 @@ SKEW_MS = 60_000
 def key_hash(key: str) -> str:
     """Return the key's SHA-256 in hexadecimal, which identifies it in the table and in logs."""
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
+
+
+def is_crash_or_hang(reason: str) -> bool:
+    return reason.partition(":")[0] in (ProcessCrashed.__name__, HandlerTimeout.__name__)
 
 
 class Tries(NamedTuple):
@@ -96,6 +102,11 @@ class ParkedKey:
         if times > MAX_HINT_LEVEL and self.count < BUSY_KEY_RECORDS:
             return None
         return Hint(self.consumer, min(max(times, 1), MAX_HINT_LEVEL), due_ms, self.key_hash)
+
+    @property
+    def is_suspect(self) -> bool:
+        """For a key that is not held, whether a process died or hung while it worked on it."""
+        return self.holder is not None or (is_crash_or_hang(self.reason) and not self.flowing)
 
     def is_held(self, now_ms: float) -> bool:
         return self.holder is not None and (self.hold_until_ms or 0) >= now_ms

@@ -1,0 +1,72 @@
+"""Reports a redrive run in the log, in metrics and in the function's response."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from shardlane.parking.events import REDRIVE
+from shardlane.parking.hold import Redriven
+from shardlane.parking.records import Parked
+from shardlane.parking.selection import Census
+from shardlane.record import OURS
+from shardlane.tracebacks import TracebackLimiter
+
+if TYPE_CHECKING:
+    from shardlane.telemetry import FailureLogger
+
+_COUNTERS = ("RedrivenRecords", "LiftedKeys")
+
+
+class RunReport:
+    def __init__(
+        self, logger: FailureLogger | None, publish: Callable[[dict[str, float]], None] | None
+    ) -> None:
+        self.log = logger or logging.getLogger("shardlane")
+        self.results: dict[str, Redriven] = {}
+        """The result for each key hash."""
+        self.counters: Counter[str] = Counter()
+        """The metrics that were not published yet."""
+        self._publish = publish
+        self._tracebacks = TracebackLimiter()
+
+    def log_failure(self, record: Parked, error: Exception, reason: str, traceback: str) -> None:
+        if self._tracebacks.admits(error):
+            message = "Redrive of key sha256:%s failed at record %s: %s\n%s"
+            number = record.sequence_number
+            self.log.warning(message, record.key_hash[:12], number, reason, traceback)
+
+    def log_summary(self) -> None:
+        if ends := Counter(each.end.value for each in self.results.values()):
+            handled = sum(each.handled for each in self.results.values())
+            keys = ", ".join(f"{count} {end}" for end, count in ends.items())
+            self.log.info("Redrive handled %d records. Keys: %s.", handled, keys)
+
+    def publish(self, census: Census | None, now_ms: float) -> None:
+        values: dict[str, float] = {name: self.counters.pop(name, 0) for name in _COUNTERS}
+        if census is not None:
+            since_ms = now_ms if census.oldest_ms is None else census.oldest_ms
+            values["ParkedKeys"] = census.keys
+            values["RestingKeys"] = census.resting
+            values["OldestParkedKeyAge"] = max(0.0, now_ms - since_ms) / 1000
+        if not any(values.values()):
+            # The gauges of an empty lot end its alarms. Idle counters would only add cost.
+            values = {name: 0 for name in values if name not in _COUNTERS}
+        if self._publish is not None and values:
+            self._publish(values)
+
+    def response(self, error: str) -> dict[str, Any]:
+        results = {hash_: _described(each) for hash_, each in self.results.items()}
+        return {"batchItemFailures": [], OURS: {REDRIVE: {"keys": results, "error": error}}}
+
+
+def _described(result: Redriven) -> dict[str, Any]:
+    return {
+        "handled": result.handled,
+        "skipped": result.skipped,
+        "end": result.end.value,
+        "reason": result.reason,
+        "at": None if result.at is None else result.at.sequence_number,
+    }
