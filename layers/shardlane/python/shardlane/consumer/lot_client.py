@@ -48,15 +48,15 @@ class LotClient:
         """Returns the transaction condition that this process still holds a shard's lease."""
         self._has_threads = environment.has_threads
         self._pool = DaemonPool("shardlane-parking", _THREADS)
-        self._opened: OpenLot | None = None
+        self.opened: OpenLot | None = None
         self._reading = asyncio.Lock()
         self._tickets = count()
         self._refreshed_ticket = -1
 
     async def open(self) -> OpenLot:
-        if self._opened is None:
+        if self.opened is None:
             async with self._reading:  # Creating a boto3 client is slow and not thread-safe.
-                self._opened = self._opened or await self.call(
+                self.opened = self.opened or await self.call(
                     OpenLot,
                     self.lot,
                     clock=self.clock,
@@ -64,11 +64,11 @@ class LotClient:
                     draw=self.draw,
                     owner_check=lambda shard_id: self.owner_check(shard_id),  # noqa: PLW0108
                 )
-        assert self._opened is not None
-        return self._opened
+        assert self.opened is not None
+        return self.opened
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        if self._has_threads if self._opened is None else self._opened.blocking:
+        if self._has_threads if self.opened is None else self.opened.blocking:
             return await self._pool.run(function, *args, **kwargs)
         return function(*args, **kwargs)
 
