@@ -276,7 +276,8 @@ def test_a_read_that_is_blocked_ends_when_it_is_closed() -> None:
 def test_closing_again_and_closing_what_has_ended_is_no_matter() -> None:
     async def scene(service: Service) -> None:
         source = await service.subscribe()
-        await to_the_end(service, source)
+        with pytest.raises(KinesisUnreachable, match="ended inside a frame"):
+            await to_the_end(service, source)
         await source.close()
         await source.close()
         await until(lambda: not subscription_threads())
@@ -289,7 +290,7 @@ def test_closing_again_and_closing_what_has_ended_is_no_matter() -> None:
     [
         (Fault(kind=FaultKind.CUT_BETWEEN_FRAMES), "ProtocolError|ConnectionReset"),
         (Fault(kind=FaultKind.CUT_INSIDE_FRAME), "ProtocolError|ConnectionReset"),
-        (Fault(kind=FaultKind.CORRUPT_CRC), "ChecksumMismatch"),
+        (Fault(kind=FaultKind.CORRUPT_CRC), "checksum mismatch"),
     ],
     ids=["cut", "cut inside", "corrupt"],
 )

@@ -16,6 +16,7 @@ import botocore.credentials
 import botocore.session
 import pytest
 
+from shardlane.consumer.clients import ClientFactory
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
 from shardlane.consumer.kinesis import Boto3Kinesis, make_client
 from shardlane.consumer.signed_calls import SignedCalls, call_of
@@ -97,7 +98,7 @@ def test_it_sends_what_boto3_would(
     """Byte for byte what is signed, and so its signature."""
     moment = dt.datetime(2026, 3, 4, 5, 6, 7)  # noqa: DTZ001 - as botocore has it
     monkeypatch.setattr(botocore.auth, "get_current_datetime", lambda *_, **__: moment)
-    client = make_client({**OPTIONS, **options})
+    client = make_client(ClientFactory(OPTIONS | options))
     sent: list[Any] = []
 
     def record(request: Any, **_: Any) -> None:
@@ -233,7 +234,7 @@ def test_what_only_boto3_can_send_it_sends(
 ) -> None:
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    client = make_client({**OPTIONS, **options})
+    client = make_client(ClientFactory(OPTIONS | options))
     assert not isinstance(getattr(call_of(client), "__self__", None), SignedCalls)
 
 

@@ -119,19 +119,30 @@ async def list_shards(caller: PatientCaller, stream_arn: str) -> list[Shard]:
 
 
 async def registered_consumer(caller: PatientCaller, stream_arn: str, name: str) -> str:
-    """The ARN of the stream's consumer ``name``, registered if need be, once it is ACTIVE.
+    """Return a consumer's ARN once it is ACTIVE. A ``name`` that is not an ARN is registered.
 
     It is never deregistered here: other processes of the application share it. Raises
     ``StreamConsumerError`` saying what is in the way.
     """
     deadline_s = asyncio.get_running_loop().time() + ACTIVE_WITHIN_S
-    named = {"StreamARN": stream_arn, "ConsumerName": name}
+    is_arn = name.startswith("arn:")
+    if is_arn and not name.startswith(f"{stream_arn}/consumer/"):
+        raise StreamConsumerError(
+            f"the consumer {name} does not belong to {stream_arn}; for a stream in another "
+            "account, pass the stream's ARN instead of its name"
+        )
+    named = {"ConsumerARN": name} if is_arn else {"StreamARN": stream_arn, "ConsumerName": name}
     while True:
         try:
             described = await caller.call("DescribeStreamConsumer", named)
         except KinesisRefused as refusal:
             if meaning_of(refusal) is not Refusal.NOT_FOUND:
                 raise
+            if is_arn:
+                raise StreamConsumerError(
+                    f"the consumer {name} does not exist; a consumer that is registered again "
+                    "has a new ARN"
+                ) from refusal
             await _register(caller, stream_arn, name)
             continue
         consumer = described["ConsumerDescription"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from shardlane.backoff import Backoff
 from shardlane.consumer.control_plane import RegisteredConsumer
@@ -17,7 +17,7 @@ from shardlane.consumer.errors import (
     Refusal,
     meaning_of,
 )
-from shardlane.consumer.kinesis import EventSource
+from shardlane.consumer.kinesis import EventSource, EventStream
 from shardlane.consumer.lineage import shard_of
 from shardlane.consumer.reader import (
     Service,
@@ -29,6 +29,8 @@ from shardlane.consumer.reader import (
 )
 
 _log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _BACKOFF = Backoff(first_ms=500.0, factor=2.0, most_ms=10_000.0)
 _AT_ONCE = Backoff(first_ms=5_000.0, factor=2.0, most_ms=120_000.0)
@@ -133,6 +135,7 @@ class FanOutReader:
         try:
             while (event := await self._next_event(source)) is not None:
                 end = self._take(event)
+                del event  # Its records must be freed as soon as they are handled.
                 if end is not None:
                     return end
                 await self.shard.room()
@@ -146,10 +149,16 @@ class FanOutReader:
         return None
 
     async def _next_event(self, source: EventSource) -> Mapping[str, Any] | None:
+        """Reserve room only once an event's size is known, so that idle shards reserve none."""
+        if isinstance(source, EventStream) and (size := await self._timed(source.pending_bytes())):
+            await self.shard.room(size)
+        return await self._timed(source.next_event())
+
+    async def _timed(self, read: Awaitable[T]) -> T:
         """The deadline runs while waiting for the network only, not while the channel is full."""
         try:
             async with asyncio.timeout(self.rules.silence_s):
-                return await source.next_event()
+                return await read
         except TimeoutError as error:
             raise KinesisUnreachable(f"no event for {self.rules.silence_s:g} s") from error
 

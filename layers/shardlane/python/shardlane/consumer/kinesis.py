@@ -1,4 +1,4 @@
-"""What the consumer asks of Kinesis, and boto3's answer to it."""
+"""The worker's interface to Kinesis, and its implementation with botocore."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
+from math import inf
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from shardlane.clock import SystemClock
+from shardlane.consumer.clients import ClientFactory
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
+from shardlane.consumer.frames import EVENT, FrameReader
 from shardlane.consumer.responses import Decode, page_decoder
 from shardlane.consumer.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.threads import DaemonPool
@@ -53,8 +57,9 @@ T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
-_EVENT = "SubscribeToShardEvent"
-_MAX_READ_BYTES = 16 * 1024 * 1024
+_FRAMES = "ShardlaneFrames"
+_LARGE_FRAME_BYTES = 1024 * 1024
+"""A larger frame stays in the connection until the worker has room for it."""
 TIMEOUT_S = 40.0
 """Without a byte of an answer. Longer than a reader waits for an event: it gives up first."""
 MAX_CALLS = 64
@@ -68,8 +73,12 @@ class Boto3Kinesis:
         direct: Decode records without botocore's model parser, which saves most of the CPU time.
             botocore still signs and sends the requests. Pass False if tracing (X-Ray,
             OpenTelemetry) or botocore event hooks must see GetRecords calls.
-        **options: ``profile``, and arguments of botocore's ``create_client`` such as
-            ``region_name`` and ``endpoint_url``.
+        **options: ``session`` (of boto3 or botocore) or ``profile``, and arguments of botocore's
+            ``create_client`` such as ``region_name``, ``endpoint_url`` and ``config``. The
+            retries and the read timeout in ``config`` are ignored.
+
+    Raises:
+        SettingsError: ``session`` or ``config`` is invalid.
 
     Example:
         ``Subscription("orders", kinesis=Boto3Kinesis(region_name="eu-west-1"))``
@@ -78,7 +87,7 @@ class Boto3Kinesis:
     def __init__(self, *, direct: bool = True, **options: Any) -> None:
         self._decode = page_decoder() if direct else None
         self._warned_of_clock = False
-        self._options = options
+        self._factory = ClientFactory(options)
         self._pool = DaemonPool("shardlane-kinesis", MAX_CALLS)
         self._lock = threading.Lock()
         self._client: Any = None
@@ -126,13 +135,16 @@ class Boto3Kinesis:
     def _ask(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
         client = self._made()
         call = self._read if operation == "GetRecords" else by_boto3(client)
-        return call(operation, request)
+        response = call(operation, request)
+        if self._factory.returns_datetimes:
+            _convert_times(response)
+        return response
 
     def _made(self) -> Any:
         with self._lock:
             if self._client is None:
                 try:
-                    client = make_client(self._options)
+                    client = make_client(self._factory)
                 except Exception as error:  # a missing region, a profile that is not there
                     raise ConsumerError(f"cannot create a Kinesis client: {error}") from error
                 self._read = call_of(client, self._decode) if self._decode else by_boto3(client)
@@ -145,39 +157,41 @@ def _epoch_ms(http_date: str) -> float:
     return parsedate_to_datetime(http_date).timestamp() * 1000
 
 
-def make_client(options: Mapping[str, Any]) -> Any:
-    """``options`` go to ``create_client``, but ``profile``, which names the profile.
+def _convert_times(response: dict[str, Any]) -> None:
+    """Replace the datetimes in a response with epoch seconds."""
+    for name, value in response.items():
+        if isinstance(value, datetime):
+            response[name] = value.timestamp()
+        elif isinstance(value, dict):
+            _convert_times(value)
+        elif isinstance(value, list) and value and _has_datetime(value[0]):
+            for each in value:
+                _convert_times(each)
 
-    A session of their own: it reads times as numbers, which other clients of the process do not
-    expect.
-    """
-    from botocore.config import Config
-    from botocore.parsers import ResponseParserFactory
-    from botocore.session import Session
 
-    options = dict(options)
-    session = Session(profile=options.pop("profile", None))
-    factory = ResponseParserFactory()
-    factory.set_parser_defaults(timestamp_parser=float)
-    session.register_component("response_parser_factory", factory)
-    config = Config(
-        connect_timeout=5,
+def _has_datetime(item: Any) -> bool:
+    return isinstance(item, dict) and any(isinstance(each, datetime) for each in item.values())
+
+
+def make_client(factory: ClientFactory) -> Any:
+    client = factory.create(
+        "kinesis",
+        {"connect_timeout": 5, "max_pool_connections": 256, "tcp_keepalive": True},
         read_timeout=TIMEOUT_S,
         retries={"total_max_attempts": 1},
-        max_pool_connections=256,
-        tcp_keepalive=True,
     )
-    client = session.create_client("kinesis", config=config, **options)
-    client.meta.events.register("before-parse.kinesis.SubscribeToShard", _read_whole_chunks)
+    client.meta.events.register("before-parse.kinesis.SubscribeToShard", _attach_frames)
     return client
 
 
-def _read_whole_chunks(response_dict: Mapping[str, Any], **_: Any) -> None:
-    """botocore reads 64 KiB at a time and copies the incomplete frame after every read, which is
-    slow for large events. A larger read adds no delay, because it returns at the chunk's end."""
+def _attach_frames(
+    response_dict: Mapping[str, Any], customized_response_dict: dict[str, Any], **_: Any
+) -> None:
+    """Give botocore one frame at a time, so that it reads only the initial response."""
     body = response_dict["body"]
-    if getattr(body, "chunked", False):
-        body.stream = partial(body.stream, _MAX_READ_BYTES)
+    if hasattr(body, "stream"):
+        frames = customized_response_dict[_FRAMES] = FrameReader(body)
+        body.stream = frames.stream
 
 
 class EventStream:
@@ -188,19 +202,29 @@ class EventStream:
         self._decode = decode
         self._pool = DaemonPool("shardlane-subscription", 1)
         self._stream: Any = None
-        self._events: Iterator[Mapping[str, Any]]
+        self._frames: FrameReader | None = None
+        self._parsed: Iterator[Mapping[str, Any]]
+        self._event: Mapping[str, Any] | None = None
+        self._has_ended = False
 
     async def open(self) -> None:
         """Waits for the answer's head."""
         await self._run(self._open)
 
+    async def pending_bytes(self) -> int:
+        """Wait for the next event. Return its size if it is large and still unread, otherwise 0."""
+        return await self._run(partial(self._read, _LARGE_FRAME_BYTES))
+
     async def next_event(self) -> Mapping[str, Any] | None:
-        return await self._run(lambda: next(self._events, None))
+        if self._event is None and not self._has_ended:
+            await self._run(partial(self._read, inf))
+        event, self._event = self._event, None
+        return event
 
     async def close(self) -> None:
         """boto3 offers no way to interrupt a read: closing its stream waits for it. So the socket
         under it is shut down first."""
-        raw = getattr(self._stream, "_raw_stream", None)
+        raw = None if self._frames is None else self._frames.body
         connection = getattr(getattr(raw, "connection", None), "sock", None)
         if connection is not None:
             with contextlib.suppress(OSError):  # it has ended by itself
@@ -217,26 +241,35 @@ class EventStream:
     # --- on the thread ----------------------------------------------------------------------
 
     def _open(self) -> None:
-        self._stream = self._subscribe()["EventStream"]
-        self._events = _events_of(self._stream, self._decode)
+        response = self._subscribe()
+        self._stream, self._frames = response["EventStream"], response.get(_FRAMES)
+        self._parsed = iter(self._stream)
+
+    def _read(self, max_bytes: float) -> int:
+        """Read up to the next event, or return the size of a frame that exceeds ``max_bytes``."""
+        frames = self._frames
+        while self._event is None and not self._has_ended:
+            if frames is not None and frames.next_size() > max_bytes:
+                return frames.next_size()
+            if frames is None or self._decode is None:
+                self._read_by_boto3()
+            elif not frames.next_size():
+                self._has_ended = True
+            elif (payload := frames.payload()) is not None:
+                self._event = self._decode(payload)
+        return 0
+
+    def _read_by_boto3(self) -> None:
+        if (parsed := next(self._parsed, None)) is None:
+            self._has_ended = True
+        elif EVENT in parsed:
+            _convert_times(parsed[EVENT])
+            self._event = parsed[EVENT]
 
     def _close(self) -> None:
         if self._stream is not None:
             with contextlib.suppress(Exception):  # a connection that was shut down under it
                 self._stream.close()
-
-
-def _events_of(stream: Any, decode: Decode | None) -> Iterator[Mapping[str, Any]]:
-    """botocore splits the stream into frames, verifies their checksums and raises their errors."""
-    frames = getattr(stream, "_event_generator", None)
-    if decode is None or frames is None:
-        yield from (event[_EVENT] for event in stream if _EVENT in event)
-        return
-    for frame in frames:
-        if frame.headers.get(":event-type") == _EVENT:
-            yield decode(frame.payload)
-        else:
-            stream._parse_event(frame)  # Raises for an exception; ignores an unknown event type.
 
 
 def raise_translated(error: Exception, operation: str) -> NoReturn:

@@ -144,6 +144,7 @@ class PollingReader:
                 self._back_off()
             else:
                 end = self._take(answer)
+                del answer  # Its records must be freed as soon as they are handled.
                 if end is not None:
                     return end
 

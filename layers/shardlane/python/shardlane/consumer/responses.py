@@ -7,7 +7,7 @@ from binascii import a2b_base64
 from collections.abc import Callable
 from typing import Any, NotRequired, TypedDict
 
-Decode = Callable[[bytes], Any]
+Decode = Callable[[bytes | bytearray], Any]
 
 
 class _Record(TypedDict):
@@ -35,7 +35,7 @@ def page_decoder() -> Decode:
         return _with_json
     decoder = msgspec.json.Decoder(_Page)
 
-    def decode(body: bytes) -> Any:
+    def decode(body: bytes | bytearray) -> Any:
         try:
             return decoder.decode(body)
         except msgspec.DecodeError as error:  # Not a ValueError in msgspec 0.20.
@@ -44,7 +44,7 @@ def page_decoder() -> Decode:
     return decode
 
 
-def _with_json(body: bytes) -> Any:
+def _with_json(body: bytes | bytearray) -> Any:
     """The slower fallback for installations without msgspec, which the ``cli`` extra includes."""
     page = json.loads(body)
     try:

@@ -1,11 +1,18 @@
-"""Calls that repeat all day (reads, lease renewals), without boto3's way through its models of
-requests and answers: that costs more than everything else about them."""
+"""Sends frequent requests, such as reads and lease renewals, without botocore's model parser.
+
+This needs three private attributes of a botocore client. If they change, boto3 makes the calls.
+"""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
+
+_log = logging.getLogger(__name__)
+
+_INTERFACE_ERRORS = (AttributeError, TypeError, LookupError, ImportError)
 
 
 class SignedCalls:
@@ -23,7 +30,8 @@ class SignedCalls:
         self._service = client.meta.service_model
         self._client = client
         self._urls: dict[tuple[str, str | None], str] = {}
-        self._http = client._endpoint.http_session
+        self._send = client._endpoint.http_session.send
+        self._fallback: Call | None = None
         self._credentials = client._get_credentials()
         self._read = read
         self._parser = create_parser("json")
@@ -35,10 +43,16 @@ class SignedCalls:
     def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
         """As botocore's method for ``operation`` (``GetRecords``), once. Raises what that raises,
         ``OSError`` and ``ValueError``."""
-        url = self._url(operation, request.get("StreamARN"))
-        prepared = self._signed(operation, url, json.dumps(request).encode())
+        if self._fallback is not None:
+            return self._fallback(operation, request)
+        sent = json.dumps(request).encode()
+        try:
+            prepared = self._signed(operation, self._url(operation, request.get("StreamARN")), sent)
+        except _INTERFACE_ERRORS as error:  # Nothing was sent yet.
+            self._fallback = _fall_back(self._client, error)
+            return self._fallback(operation, request)
         prepared.stream_output = True  # or botocore reads in pieces of 64 KiB, at twice the cost
-        answer = self._answer_of_stand_in(operation, prepared) or self._http.send(prepared)
+        answer = self._answer_of_stand_in(operation, prepared) or self._send(prepared)
         body = _whole(answer.raw)
         if answer.status_code != 200:
             raise self._refusal(operation, answer, body)
@@ -119,11 +133,24 @@ def call_of(client: Any, read: Callable[[bytes], Any] = json.loads) -> Call:
     if (
         config.use_fips_endpoint
         or config.use_dualstack_endpoint
+        or config.signature_version != "v4"
         or getattr(config, "account_id_endpoint_mode", None) == "required"
         or client.meta.region_name == "local"
     ):
         return by_boto3(client)
-    return SignedCalls(client, read).call
+    try:
+        return SignedCalls(client, read).call
+    except _INTERFACE_ERRORS as error:
+        return _fall_back(client, error)
+
+
+def _fall_back(client: Any, error: Exception) -> Call:
+    _log.warning(
+        "direct calls do not work with this version of botocore (%r); using its standard calls, "
+        "which need more CPU time",
+        error,
+    )
+    return by_boto3(client)
 
 
 def by_boto3(client: Any) -> Call:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -10,6 +11,8 @@ from shardlane.consumer.fan_out import FanOutReader, Floor, SubscriptionRules
 from shardlane.consumer.polling import READS_PER_S, Pace, Pacing, PollingReader
 from shardlane.consumer.reader import Read, Service
 from shardlane.validation import invalid
+
+_CONSUMER_ARN = re.compile(r"arn:[^:]+:kinesis:[^:]+:\d+:stream/[^/]+/consumer/[^/:]+:\d+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,14 +47,18 @@ class Source:
         """Reads with enhanced fan-out (SubscribeToShard).
 
         Args:
-            consumer_name: Name of the registered consumer, one per application. The worker
-                registers it if it does not exist, and never deregisters it.
+            consumer_name: The name or ARN of the registered consumer, one per application. The
+                worker registers a name that does not exist, and never deregisters it. A consumer
+                in another account requires the ARN.
 
         Raises:
-            SettingsError: The name is empty.
+            SettingsError: The value is neither a name nor the full ARN of a consumer.
         """
-        if not consumer_name:
+        if not consumer_name or not isinstance(consumer_name, str):
             raise invalid("consumer_name", "the name of a registered consumer", consumer_name)
+        if consumer_name.startswith("arn:") and not _CONSUMER_ARN.fullmatch(consumer_name):
+            expected = "a name, or an ARN that ends in stream/STREAM/consumer/NAME:TIMESTAMP"
+            raise invalid("consumer_name", expected, consumer_name)
         return Source(consumer_name=consumer_name)
 
     @property

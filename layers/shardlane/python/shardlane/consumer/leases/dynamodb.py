@@ -3,12 +3,11 @@ and conditional writes."""
 
 from __future__ import annotations
 
-import contextlib
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from shardlane.consumer.clients import ClientFactory
 from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases.held import LeaseTimings
 from shardlane.consumer.leases.model import (
@@ -21,13 +20,12 @@ from shardlane.consumer.leases.model import (
     StreamIdentity,
     Unknown,
 )
+from shardlane.consumer.leases.table_setup import usable_table, warn_of_low_capacity
 from shardlane.consumer.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.threads import DaemonPool
 from shardlane.dynamodb import Item, plain, typed
 from shardlane.parking.stores import OwnerCheck
 from shardlane.validation import invalid
-
-_log = logging.getLogger(__name__)
 
 Request = dict[str, Any]
 
@@ -106,7 +104,7 @@ class LeaseItems:
 
 # --- the table ----------------------------------------------------------------------------------
 
-ACTIVE_WITHIN_S = 120
+_STARTUP_ATTEMPTS = 5
 _THREADS = 128
 """As many requests may be under way: a table that is slow has to be asked all the same."""
 _NO_ANSWER = Unknown("the response is not a valid DynamoDB response")
@@ -123,11 +121,12 @@ class DynamoDBLeaseStore:
             production, so that a misspelled name fails instead of starting without checkpoints.
         direct: Bypass botocore's model parser, which saves CPU time. Pass False if tracing or
             botocore event hooks must see every call.
-        **options: ``profile``, and arguments of botocore's ``create_client`` such as
-            ``region_name`` and ``endpoint_url``.
+        **options: ``session`` (of boto3 or botocore) or ``profile``, and arguments of botocore's
+            ``create_client`` such as ``region_name``, ``endpoint_url`` and ``config``. Lease
+            requests ignore the retries and timeouts in ``config``.
 
     Raises:
-        SettingsError: ``table`` is empty.
+        SettingsError: ``table``, ``session`` or ``config`` is invalid.
 
     Example:
         ``Subscription("orders", leases=DynamoDBLeaseStore("billing-leases", create=False))``
@@ -148,7 +147,7 @@ class DynamoDBLeaseStore:
         self._direct = direct
         self._table = table
         self._multi_stream = multi_stream
-        self._options = options
+        self._factory = ClientFactory(options)
         self._pool = DaemonPool("shardlane-leases", _THREADS)
         self._clients: list[Any] = []
 
@@ -172,57 +171,45 @@ class DynamoDBLeaseStore:
     # --- on a thread ------------------------------------------------------------------------
 
     def _prepared(self, stream: StreamIdentity, answer_s: float) -> Call:
-        """Makes sure that the table is there and is what it should be; returns how the protocol
-        asks it."""
-        from botocore.config import Config
+        """Check the table, and return the function that sends lease requests."""
         from botocore.exceptions import BotoCoreError, ClientError
-        from botocore.session import Session
 
         try:
-            options = dict(self._options)
-            session = Session(profile=options.pop("profile", None))
-            patient = session.create_client("dynamodb", **options)
-            # No retries of the SDK: the protocol repeats by itself, and must know of each attempt.
-            config = Config(
+            retrying = self._factory.create("dynamodb")
+            # The lease protocol retries by itself, because it must know of every attempt.
+            client = self._factory.create(
+                "dynamodb",
+                {"max_pool_connections": _THREADS},
                 connect_timeout=answer_s,
                 read_timeout=answer_s,
                 retries={"total_max_attempts": 1},
-                max_pool_connections=_THREADS,
             )
-            client = session.create_client("dynamodb", config=config, **options)
-            self._clients += [patient, client]
-            self._make_sure_of_table(patient)
-            self._check_rows(patient, stream)
+            self._clients += [retrying, client]
+            self._check_table(retrying, stream)
         except (ClientError, BotoCoreError, OSError) as error:  # a bundle that is not there
             raise LeaseTableError(f"the lease table {self._table} cannot be used: {error}") from (
                 error
             )
         return call_of(client) if self._direct else by_boto3(client)
 
-    def _make_sure_of_table(self, client: Any) -> None:
-        try:
-            told = client.describe_table(TableName=self._table)
-            if told["Table"]["TableStatus"] == "ACTIVE":
-                return
-        except client.exceptions.ResourceNotFoundException as error:
-            if not self._create:
-                raise LeaseTableError(
-                    f"the lease table {self._table} does not exist: create it, or pass create=True"
-                ) from error
-            with contextlib.suppress(client.exceptions.ResourceInUseException):  # of another worker
-                client.create_table(
-                    TableName=self._table,
-                    KeySchema=[{"AttributeName": "leaseKey", "KeyType": "HASH"}],
-                    AttributeDefinitions=[{"AttributeName": "leaseKey", "AttributeType": "S"}],
-                    BillingMode="PAY_PER_REQUEST",
-                )
-                _log.info("created the lease table %s", self._table)
-        wait = {"Delay": 1, "MaxAttempts": ACTIVE_WITHIN_S}
-        client.get_waiter("table_exists").wait(TableName=self._table, WaiterConfig=wait)
+    def _check_table(self, client: Any, stream: StreamIdentity) -> None:
+        from shardlane.truncation import TruncatedResponse
 
-    def _check_rows(self, client: Any, stream: StreamIdentity) -> None:
-        pages = client.get_paginator("scan").paginate(TableName=self._table, ConsistentRead=True)
-        for item in (item for page in pages for item in page["Items"] if _is_lease(item)):
+        scan = client.get_paginator("scan")
+        for attempt in range(1, _STARTUP_ATTEMPTS + 1):
+            try:
+                table = usable_table(client, self._table, create=self._create)
+                pages = scan.paginate(TableName=self._table, ConsistentRead=True)
+                leases = [item for page in pages for item in page["Items"] if _is_lease(item)]
+                break
+            except TruncatedResponse:  # botocore retries all other transient errors.
+                if attempt == _STARTUP_ATTEMPTS:
+                    raise
+        self._check_rows(leases, stream)
+        warn_of_low_capacity(self._table, table, len(leases))
+
+    def _check_rows(self, leases: Sequence[Item], stream: StreamIdentity) -> None:
+        for item in leases:
             is_multi_stream = "streamName" in item
             if is_multi_stream != self._multi_stream:
                 kind = "several streams" if is_multi_stream else "one stream"

@@ -1,0 +1,87 @@
+"""Reads the frames of a SubscribeToShard response, each into a single buffer.
+
+botocore's reader keeps several copies of a frame until the next one arrives, and reveals its size
+only after reading it. A frame has a prelude (total length, length of the headers, checksum), the
+headers, the payload and another checksum.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator
+from typing import Any
+from zlib import crc32
+
+EVENT = "SubscribeToShardEvent"
+
+_PRELUDE = struct.Struct("!III")
+_CRC_BYTES = 4
+_MAX_FRAME_BYTES = 25 * 1024 * 1024
+_READ_BYTES = 256 * 1024
+
+
+class FrameReader:
+    """Blocks, and never reads ahead. Raises ``ValueError`` for a corrupt or truncated frame."""
+
+    def __init__(self, body: Any) -> None:
+        self.body = body
+        self._prelude = b""
+
+    def next_size(self) -> int:
+        """Wait for the start of the next frame and return its size, or 0 at the end."""
+        while len(self._prelude) < _PRELUDE.size:
+            if not (piece := self.body.read(_PRELUDE.size - len(self._prelude))):
+                if self._prelude:
+                    raise ValueError("the event stream ended inside a frame")
+                return 0
+            self._prelude += piece
+        size, headers_size, checksum = _PRELUDE.unpack(self._prelude)
+        if checksum != crc32(self._prelude[:-_CRC_BYTES]):
+            raise ValueError("checksum mismatch in the prelude of a frame")
+        if not _PRELUDE.size + headers_size + _CRC_BYTES <= size <= _MAX_FRAME_BYTES:
+            raise ValueError(f"invalid frame length: {size}")
+        return int(size)
+
+    def stream(self, *_: Any, **__: Any) -> Iterator[bytes]:
+        """Yield whole frames to botocore's own parser."""
+        while self.next_size():
+            yield bytes(self._frame())
+
+    def payload(self) -> bytearray | None:
+        """Read the next frame. Returns None for an unknown event, and raises an error event."""
+        from botocore.eventstream import EventStreamHeaderParser
+
+        frame = self._frame()
+        checksum = int.from_bytes(frame[-_CRC_BYTES:])
+        del frame[-_CRC_BYTES:]
+        if checksum != crc32(frame):
+            raise ValueError("checksum mismatch in a frame")
+        headers_end = _PRELUDE.size + _PRELUDE.unpack_from(frame)[1]
+        headers = EventStreamHeaderParser().parse(bytes(frame[_PRELUDE.size : headers_end]))
+        del frame[:headers_end]
+        if headers.get(":message-type") in ("error", "exception"):
+            raise _error_of(headers, frame)
+        return frame if headers.get(":event-type") == EVENT else None
+
+    def _frame(self) -> bytearray:
+        frame, filled = bytearray(self.next_size()), _PRELUDE.size
+        frame[:filled], self._prelude = self._prelude, b""
+        while filled < len(frame):
+            if not (piece := self.body.read(min(_READ_BYTES, len(frame) - filled))):
+                raise ValueError("the event stream ended inside a frame")
+            frame[filled : filled + len(piece)] = piece
+            filled += len(piece)
+        return frame
+
+
+def _error_of(headers: dict[str, Any], payload: bytearray) -> Exception:
+    from botocore.exceptions import ClientError
+
+    code = headers.get(":exception-type") or headers.get(":error-code", "")
+    try:
+        details = json.loads(payload)
+        message = details.get("message") or details.get("Message", "")
+    except (ValueError, AttributeError):
+        message = headers.get(":error-message", "")
+    return ClientError({"Error": {"Code": code, "Message": message}}, "SubscribeToShard")
