@@ -8,8 +8,9 @@ redrives therefore overlap as they do in Lambda, and a run is still deterministi
 from __future__ import annotations
 
 import asyncio
+import heapq
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Any, NoReturn
@@ -29,6 +30,7 @@ class ExecutionEnvironment:
     def __init__(self, timeout_s: float) -> None:
         self.is_alive = True
         self._timeout_s = timeout_s
+        self._is_overlapping = False
         self._now_s = self._resumed_s = self._deadline_s = asyncio.get_running_loop().time()
         self._paused: SimpleQueue[None] = SimpleQueue()
         self._resumed: SimpleQueue[None] = SimpleQueue()
@@ -47,12 +49,27 @@ class ExecutionEnvironment:
         if not self.is_alive:
             self.kill()
         self._now_s = min(self._now_s + seconds, self._deadline_s)
-        if self._now_s - self._resumed_s >= SLICE_S:
+        if self._now_s - self._resumed_s >= SLICE_S and not self._is_overlapping:
             self._paused.put(None)
             self._resumed.get()
             self._resumed_s = self._now_s
         if not self.is_alive or self._now_s >= self._deadline_s:
             self.kill()
+
+    def overlap(self, steps: Sequence[Callable[[], object]], threads: int) -> None:
+        """Run the steps one by one, in the time that they would take on this many threads.
+
+        Other processes see the effects of all steps at once.
+        """
+        free_s, self._is_overlapping = [self._now_s] * threads, True
+        try:
+            for step in steps:
+                self._now_s = free_s[0]
+                step()
+                heapq.heapreplace(free_s, self._now_s)
+        finally:
+            self._now_s, self._is_overlapping = max(self._now_s, *free_s), False
+        self.sleep_s(0)
 
     def kill(self) -> NoReturn:
         """End the process, as running out of memory or time does."""

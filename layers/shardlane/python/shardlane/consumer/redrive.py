@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, takewhile
 from math import inf
@@ -18,7 +18,8 @@ from shardlane.consumer.stall import HANGING_AFTER_S
 from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.threads import Signal, loop_caller
 from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.parking.keys import SKEW_MS
+from shardlane.parking.keys import SKEW_MS, ParkedKey
+from shardlane.parking.operations import iter_keys
 from shardlane.parking.redrive import Redrive, Redriven
 from shardlane.policy import Policies
 from shardlane.record import Record
@@ -46,6 +47,10 @@ class Redriver:
     counters: Counters
     assign_keys: Callable[[Delivery], None]
     cancel_handlers: Callable[[ShardProgress], None]
+    stream: str | None = None
+    """The name under which the subscription parks records. Other records stay parked."""
+    key_filter: Callable[[], Awaitable[Callable[[ParkedKey], bool]]] | None = None
+    """Is awaited before each scheduled run, and returns a test for the keys that it may try."""
 
     def __post_init__(self) -> None:
         self.stats: ParkingStats | None = None
@@ -62,6 +67,11 @@ class Redriver:
     def is_finishing(self, key: str) -> bool:
         """Return whether the last parked records of a key are being handled."""
         return self._run is not None and key in self._run.finishing
+
+    def note_timeout(self, record: Record, error: Exception) -> ParkedKey | None:
+        """See ``Redrive.note_timeout``. It blocks, and any thread may call it."""
+        run = self._run
+        return None if run is None else run.note_timeout(record, error)
 
     def note_seek(self, age_s: float = 0.0) -> None:
         """Note a seek by this process, or by the previous owner of one of its shards."""
@@ -84,7 +94,8 @@ class Redriver:
         while not await self._wakeup.wait(next_s):
             began_s, before = self._loop.time(), self.counters.redriven
             try:
-                await self.redrive(None, budget_s=BUDGET_S)
+                admits = None if self.key_filter is None else await self.key_filter()
+                await self.redrive(None, budget_s=BUDGET_S, admits=admits)
                 if self.client.keys.needs_checks:
                     await self.client.refresh()  # Forget the keys that any process has lifted.
             except ParkingError as error:
@@ -98,10 +109,18 @@ class Redriver:
         *,
         budget_s: float = inf,
         timeout_s: float | None = None,
+        stream: str | None = None,
+        admits: Callable[[ParkedKey], bool] | None = None,
     ) -> dict[str, Redriven]:
-        """Redrive the keys with these hashes, or all keys that are due."""
+        """Redrive the keys with these hashes, or all keys that are due.
+
+        With ``stream``, redrive that stream's records instead, by default those of all keys.
+        """
         client, metrics = self.client, dict[str, float]()
-        await client.open()
+        lot = await client.open()
+        if stream is not None and hashes is None:
+            keys = iter_keys(lot.store, lot.consumer)
+            hashes = await client.call(lambda: [key.key_hash for key in keys])
         async with self._lock:
             self._timeout_s = timeout_s
             self._run = run = Redrive(
@@ -115,6 +134,9 @@ class Redriver:
                 should_continue=lambda: not self._stopping,
                 until_s=None,
                 workers=self.plan.count,
+                bulk_size=self.plan.count if self.plan.batches else None,
+                stream=stream or self.stream,
+                key_filter=admits or (lambda key: True),
                 logger=_log,
                 publish=metrics.update,
             )

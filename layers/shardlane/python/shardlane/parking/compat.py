@@ -1,4 +1,4 @@
-"""Serves redrives that the command line or the redrive function of release 1cff22f controls."""
+"""Serves redrives that the command line or the redrive function of release 0.1 controls."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ExternalRedrive(Redrive):
         if not (heads and heads[0].place.startswith(place)):
             raise RedriveRefused("the record is not the first parked record of the held key")
         self._head = heads[0]
-        return [self._head.record(self._payload(self._head))]
+        return [self._head.record(lot.payload(self._head))]
 
     def commit(self, results: Mapping[int, Exception | None]) -> None:
         for error in results.values():

@@ -11,7 +11,8 @@ from shardlane.record import OURS, Record
 
 REDRIVE = "redrive"
 SKIP_REV = "skip_rev"
-"""Stands beside the request, inside which release 1c19683 would reject it."""
+STREAM = "stream"
+"""Both stand beside the request, inside which earlier releases would reject them."""
 _DUE = "due"
 
 
@@ -20,6 +21,7 @@ def redrive_event(
     *,
     source_arn: str = "arn:aws:kinesis:us-east-1:000000000000:stream/none",
     skip_rev: str | None = None,
+    stream: str | None = None,
     **more: Any,
 ) -> dict[str, Any]:
     """Create an event that makes a function redrive parked keys, as the deployed schedule does.
@@ -31,6 +33,7 @@ def redrive_event(
         keys: The hashes (``key_hash``) of the keys to redrive. By default, all keys that are due.
         source_arn: The stream ARN of the placeholder record.
         skip_rev: Restricts ``skip_first`` to the parked record that has this ``rev``.
+        stream: Restricts the redrive to records that were read from the stream with this name.
         **more: ``consumer`` makes a function with another parking lot reject the event.
             ``skip_first`` deletes the first record of each key and logs the given reason.
             ``time_ms`` replaces the current time, for tests.
@@ -56,6 +59,8 @@ def redrive_event(
     }
     if skip_rev is not None:
         entry[OURS][SKIP_REV] = skip_rev
+    if stream is not None:
+        entry[OURS][STREAM] = stream
     return {"Records": [entry]}
 
 

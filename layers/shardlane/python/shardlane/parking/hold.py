@@ -10,7 +10,7 @@ from itertools import takewhile
 from shardlane.parking.keys import UNTRIED, ParkedKey, Tries
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.records import Parked, inline_bytes
-from shardlane.parking.selection import move_hint
+from shardlane.parking.selection import Attempt, move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES, MOST_BEHIND
 from shardlane.policy import Park
 
@@ -40,6 +40,8 @@ class End(Enum):
     NOT_HELD = "not held"
     """Another run holds the key or has just tried it."""
     NOT_PARKED = "not parked"
+    OTHER_STREAM = "other stream"
+    """The key's next record belongs to another stream, whose consumer redrives it."""
 
 
 @dataclass(slots=True)
@@ -56,14 +58,22 @@ class Redriven:
 
 
 class Hold:
-    """Created once ``acquire`` has succeeded; ends with ``lift`` or a release."""
+    """Created once ``acquire`` has succeeded; ends with ``lift`` or a release.
 
-    def __init__(self, lot: OpenLot, before: ParkedKey, held: ParkedKey) -> None:
+    Different holds share no state, so each may be used on its own thread.
+    """
+
+    def __init__(
+        self, lot: OpenLot, before: ParkedKey, held: ParkedKey, attempt: Attempt = Attempt.DUE
+    ) -> None:
         self._lot, self._store = lot, lot.store
         self.before = before
         """The key as it was before this attempt."""
         self.key = held
         """Always read before ``page``, so that its version covers every record in the page."""
+        self.attempt = attempt
+        self.is_suspect = before.is_suspect
+        self.has_ended = False
         self.report = Redriven(End.NO_TIME)
         self.page: list[Parked] = []
         self.is_last_page = False
@@ -74,7 +84,7 @@ class Hold:
     @property
     def needs_isolation(self) -> bool:
         """Whether the key must run alone, one record at a time."""
-        return self.before.is_suspect and self.report.handled < MOST_BEHIND
+        return self.is_suspect and self.report.handled < MOST_BEHIND
 
     def renew(self, until_ms: int) -> bool:
         """Extend the hold and read the key's version. Return False if the hold is gone."""
@@ -82,9 +92,15 @@ class Hold:
         key = self._lot.call(self._store.extend, self.key, until_ms)
         if key is not None:
             self.key, self.tried_to_lift = key, False
+        elif self.tried_to_lift and not self._lot.call(
+            self._store.key, self.key.consumer, self.key.key_hash
+        ):
+            self._end_lifted()  # A lift whose response was lost looks like a lost hold.
+        else:
+            self.has_ended, self.report.end = True, End.NOT_HELD
         return key is not None
 
-    def read_page(self, limit: int) -> None:
+    def read_page(self, limit: int, max_bytes: int = PAGE_BYTES) -> None:
         """Read up to ``limit`` records from the start of the key.
 
         A Query can show a later record of a concurrent transaction without an earlier one. The
@@ -96,12 +112,12 @@ class Hold:
             self.key.key_hash,
             limit + 1,
             "",
-            PAGE_BYTES,
+            max_bytes,
         )
         first = {each.place for each in self._lot.call(*request)}
         second = self._lot.call(*request) if first else []
         self.page = list(takewhile(lambda each: each.place in first, second))[:limit]
-        self.is_last_page = len(self.page) == len(second) and inline_bytes(second) < PAGE_BYTES
+        self.is_last_page = len(self.page) == len(second) and inline_bytes(second) < max_bytes
         if self.page and self.page[0].reason.startswith(_CALL_FAILURES):
             self.follows_call_failure = True
 
@@ -122,31 +138,54 @@ class Hold:
         if self._lot.call(self._store.parked, self.key.consumer, self.key.key_hash, 1):
             return False
         self.tried_to_lift = True
-        return self._lot.call(self._store.lift, self.key)
+        if self._lot.call(self._store.lift, self.key):
+            self._end_lifted()
+        return self.has_ended
 
     def fail(self, reason: str, traceback: str, now_ms: float) -> None:
         """Store the failure of the page's first record, and release the key."""
-        self.report.end, self.report.reason = End.FAILED, reason
+        self.has_ended, self.report.end, self.report.reason = True, End.FAILED, reason
         self._lot.call(self._store.note_failure, _failed(self.page[0], reason, traceback))
-        tries = UNTRIED if self._has_progressed else self.before.tries
-        self.release(replace(self.key, tries=tries).after_failure(now_ms), flowing=False)
+        tries = UNTRIED if self.has_progressed else self.before.tries
+        if self.attempt is Attempt.EARLY:  # The wait starts again, but it does not grow.
+            tries = tries._replace(times=max(0, tries.times - 1))
+        if self.attempt is not Attempt.PROBE or self.has_progressed:
+            tries = replace(self.key, tries=tries).after_failure(now_ms)
+        self.release(tries, flowing=False)
+
+    def note_timeout(
+        self, record: Parked, reason: str, traceback: str, now_ms: float, *, is_cause: bool
+    ) -> None:
+        """Store why the process is about to end. The hold stays, because the call still runs.
+
+        Each request is sent once, also after the run's deadline.
+        """
+        self._store.note_failure(_failed(record, reason, traceback))
+        if is_cause:
+            tries = UNTRIED if self.has_progressed else self.before.tries
+            self._store.reschedule(self.key, replace(self.key, tries=tries).after_crash(now_ms))
 
     def pause(self, now_ms: float, *, keep_schedule: bool = False) -> None:
         """Release a key that has not failed. After progress it goes behind the other due keys."""
         tries = self.before.tries
-        if self._has_progressed and not keep_schedule:
+        if self.has_progressed and not keep_schedule:
             tries = Tries(0, round(now_ms), round(now_ms))
         self.release(tries, flowing=self.report.handled > 0 or self.before.flowing)
 
     def release(self, tries: Tries, *, flowing: bool) -> None:
+        self.has_ended = True
         self.report.at = replace(self.page[0], data=None) if self.page else None
         self.key = replace(self.key, tries=tries, flowing=flowing)
         self._lot.call(self._store.release, self.key)
         move_hint(self._lot, self.before.hint, self.key.hint)
 
     @property
-    def _has_progressed(self) -> bool:
+    def has_progressed(self) -> bool:
         return bool(self.report.handled or self.report.skipped)
+
+    def _end_lifted(self) -> None:
+        self.has_ended, self.report.end = True, End.LIFTED
+        move_hint(self._lot, self.before.hint, None)
 
 
 def _failed(record: Parked, reason: str, traceback: str) -> Parked:
@@ -162,7 +201,9 @@ def _transactions(records: Sequence[Parked]) -> Iterator[list[Parked]]:
     total_bytes = 0
     for record in records:
         size_bytes = len(record.data or b"")
-        if group and total_bytes + size_bytes > MAX_TRANSACTION_BYTES:
+        if len(group) == MOST_BEHIND or (
+            group and total_bytes + size_bytes > MAX_TRANSACTION_BYTES
+        ):
             yield group
             group, total_bytes = [], 0
         group.append(record)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardlane.errors import HandlerTimeout, ProcessCrashed
@@ -13,8 +13,6 @@ HOUR_MS = 60 * MINUTE_MS
 DAY_MS = 24 * HOUR_MS
 SCHEDULE_TOLERANCE_MS = 15_000
 """The schedule fires once a minute, but not to the second."""
-MIN_EARLY_RETRY_MS = 4 * MINUTE_MS
-"""Limits how often other keys' successes make a bad record repeat its side effects."""
 BUSY_KEY_RECORDS = 1_000
 BUSY_KEY_WAIT_MS = MINUTE_MS
 """The longest wait for a key with a large backlog, which grows with every minute of delay."""
@@ -82,6 +80,10 @@ class ParkedKey:
     tries: Tries = UNTRIED
     flowing: bool = False
     """Whether the last redrive made progress and ran out of time."""
+    derived: bool = field(default=False, compare=False)
+    """Whether the name is known to come from ``key=``, so that it is not a partition key."""
+    stream: str = field(default="", compare=False)
+    """The stream of the record that parked the key; empty if an earlier release parked it."""
 
     @property
     def key_hash(self) -> str:
@@ -112,23 +114,37 @@ class ParkedKey:
         return self.holder is not None and (self.hold_until_ms or 0) >= now_ms
 
     def one_more(self, now_ms: float) -> Tries:
-        """Return the schedule that includes an attempt starting now."""
+        """Return the schedule that applies if the process dies in an attempt that starts now.
+
+        Only a suspect runs alone. Any other key may merely have shared a claim with the cause, so
+        it is due again, as a suspect, when its hold expires.
+        """
+        tries = self.after_crash(now_ms)
+        return tries if self.is_suspect else tries._replace(due_ms=round(now_ms) + MINUTE_MS)
+
+    def after_crash(self, now_ms: float) -> Tries:
+        """Return the schedule after an attempt in which this key ended the process."""
         times, first_ms = self.tries.times + 1, self.tries.first_ms or round(now_ms)
         wait_ms = DAY_MS if now_ms - first_ms >= DAY_MS else self._wait_ms(times)
         return Tries(times, first_ms, round(now_ms) + wait_ms)
 
     def after_failure(self, now_ms: float) -> Tries:
         """Return the schedule after an attempt that failed without killing its process."""
-        tries = self.one_more(now_ms)
+        tries = self.after_crash(now_ms)
         if self.count < BUSY_KEY_RECORDS or tries.rests:
             return tries
         return tries._replace(due_ms=min(tries.due_ms, round(now_ms) + BUSY_KEY_WAIT_MS))
 
-    def may_retry_early(self, now_ms: float) -> bool:
+    @property
+    def tried_ms(self) -> int:
+        """The time of the last attempt that changed the schedule."""
         times, first_ms, due_ms = self.tries
-        tried_ms = due_ms - (DAY_MS if due_ms - first_ms >= 2 * DAY_MS else self._wait_ms(times))
-        waited_ms = now_ms + SCHEDULE_TOLERANCE_MS - tried_ms
-        return self.holder is None and waited_ms >= MIN_EARLY_RETRY_MS
+        return due_ms - (DAY_MS if due_ms - first_ms >= 2 * DAY_MS else self._wait_ms(times))
+
+    def may_retry_early(self, now_ms: float) -> bool:
+        if self.is_suspect or (self.count >= BUSY_KEY_RECORDS and not self.tries.rests):
+            return False  # A busy key is tried every minute anyway.
+        return now_ms + SCHEDULE_TOLERANCE_MS - self.tried_ms >= MINUTE_MS
 
     def _wait_ms(self, times: int) -> int:
         """1, 2, 4, ... minutes, up to a limit of 30 to 60 minutes. The limit differs by key, so

@@ -8,11 +8,10 @@ may be active, because each key is held by one of them.
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardlane.clock import Clock
 from shardlane.credit import Credit
@@ -24,6 +23,7 @@ from shardlane.parking.hold import Redriven as Redriven
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.records import Parked
+from shardlane.parking.redrive_claims import Claims
 from shardlane.parking.redrive_keys import HeldKeys
 from shardlane.parking.redrive_lot import RedriveLot
 from shardlane.parking.redrive_report import RunReport
@@ -37,15 +37,16 @@ if TYPE_CHECKING:
     from shardlane.telemetry import FailureLogger
 
 
-CLAIM_KEYS = 16
-"""Keys in one claim, unless there are more workers. A crash delays all of them."""
-CLAIM_BYTES = 4_000_000
-"""A claim ends at this payload size, so that it needs no more memory than a Lambda event."""
-QUICK_CLAIM_MS = 1_000
-"""Claims grow while they take less time than this, and shrink otherwise."""
-READ_AHEAD = 4
-"""For how many claims a key that is making progress is read at once."""
-RENEW_MS = 5_000
+MAX_REPORTED_KEYS = 5_000
+"""Keeps the response to a scheduled run below Lambda's limit."""
+
+
+class _Outcome(NamedTuple):
+    """What the results of a claim mean for one key."""
+
+    settled: int
+    failure: tuple[str, str] | None
+    """The reason and the traceback of the record that follows the settled ones."""
 
 
 @dataclass(eq=False)
@@ -78,23 +79,52 @@ class Redrive:
     logger: FailureLogger | None = None
     publish: Callable[[dict[str, float]], None] | None = None
     """Receives the run's metrics."""
+    bulk_size: int | None = None
+    """How many records one handler call accepts."""
+    stream: str | None = None
+    """If set, records that are stored under another stream name stay parked."""
+    key_filter: Callable[[ParkedKey], bool] = lambda key: True
+    """Keys that it rejects are not tried and keep their schedule."""
+    timeout_s: float = math.inf
+    """The time until the process is ended."""
 
     def __post_init__(self) -> None:
         self._lot = RedriveLot(self.lot, clock=self.clock, until_s=self.until_s, draw=self.draw)
         self._timer = RunTimer(
-            self.clock, self.time_ms, self.budget_s, self.hold_ms, self.should_continue
+            self.clock,
+            self.time_ms,
+            self.budget_s,
+            self.hold_ms,
+            self.should_continue,
+            self.timeout_s,
         )
         self._report = RunReport(self.logger, self.publish)
-        self._held = HeldKeys(self._lot, self._timer, self._report, self.keys, self.quotas)
+        self._held = HeldKeys(
+            self._lot,
+            self._timer,
+            self._report,
+            self.keys,
+            self.quotas,
+            self.stream,
+            self.key_filter,
+        )
+        self._claims = Claims(
+            self._held,
+            self.policies,
+            self.workers,
+            self.page_size,
+            self.bulk_size or 1,
+            self.skip_first,
+            self.skip_rev,
+        )
         self.holder = self._held.holder
         self.redriven = self._report.results
         """The result for each key hash."""
         self.finishing: frozenset[str] = frozenset()
         """The order keys whose last records are claimed."""
         self.error = ""
-        self._claimed: list[tuple[Hold, int]] = []
-        """The holds of the current claim, each with its number of records."""
-        self._claim_keys = self.workers
+        self._must_start = self.quotas is None
+        """Whether the next claim starts even if reading it used up the budget."""
         self._is_over = False
         self._credit = Credit(lambda: self._timer.now_ms() / 1000)
 
@@ -103,10 +133,18 @@ class Redrive:
         with self._ending_if_unavailable():
             while not self._is_over and self._timer.has_time():
                 self._timer.start_claim()
-                self._held.acquire(self._claim_keys)
+                self._held.acquire(self._claims.key_count)
                 if not self._held.holds:
                     break
-                if records := self._read_claim():
+                if (records := self._claims.read()) and (
+                    self._must_start or self._timer.has_time()
+                ):
+                    self._must_start = False
+                    self.finishing = frozenset(
+                        hold.key.key
+                        for hold, count in self._claims.current
+                        if hold.is_last_page and count == len(hold.page)
+                    )
                     return records
         return []
 
@@ -116,18 +154,41 @@ class Redrive:
 
     def commit(self, results: Mapping[int, Exception | None]) -> None:
         """Apply the results, given by index in the claim. A missing record was not started."""
-        claimed, self._claimed = self._claimed, []
+        self._timer.note_step()
+        claimed, self._claims.current = self._claims.current, []
         self._is_over |= not results
+        outcomes, start = dict[Hold, _Outcome](), 0
+        for hold, count in claimed:
+            outcomes[hold] = self._judge(hold, results, range(start, start + count))
+            start += count
+        before = sum(hold.report.handled for hold in outcomes)
         with self._ending_if_unavailable():
-            start = 0
-            for hold, count in claimed:
-                self._commit_key(hold, results, range(start, start + count))
-                start += count
+            self._held.for_each(list(outcomes), lambda hold: self._store(hold, outcomes[hold]))
+        handled = sum(hold.report.handled for hold in outcomes) - before
+        self._report.counters["RedrivenRecords"] += handled
         self.finishing = frozenset()
-        if self._timer.claim_age_ms() < min(QUICK_CLAIM_MS, self.budget_s * 100):
-            self._claim_keys = max(self.workers, min(CLAIM_KEYS, 2 * self._claim_keys))
-        else:
-            self._claim_keys = max(self.workers, self._claim_keys // 2)
+        self._claims.resize()
+
+    def note_timeout(self, record: Record, error: Exception) -> ParkedKey | None:
+        """Store where a claimed record hangs, shortly before its process is ended.
+
+        Any thread may call this. It deletes nothing and keeps every hold. It returns the record's
+        key as it was before the run, or None if that key is not claimed.
+        """
+        claimed = self._claims.current
+        for hold, count in claimed:
+            if hold.key.key == record.order_key and (page := hold.page[:count]):
+                # The function may have split the parked record into parts of its own.
+                found = [x for x in page if x.sequence_number == record.sequence_number] or page
+                exact = (x for x in found if x.sub_sequence_number == record.sub_sequence_number)
+                failure = self.policies.reason(error), self.policies.traceback(error)
+                is_cause = len(claimed) == 1 or (self.bulk_size or 1) == 1
+                parked, now_ms = next(exact, found[0]), self._timer.now_ms()
+                self._report.log_failure(parked, error, *failure)
+                with suppress(ParkingError):  # Without the note, it counts as a crash.
+                    hold.note_timeout(parked, *failure, now_ms, is_cause=is_cause)
+                return hold.before
+        return None
 
     def close(self) -> dict[str, Any]:
         """Release the remaining holds, publish metrics and return the function's response."""
@@ -137,85 +198,11 @@ class Redrive:
         self._held.publish()
         if self.quotas is None:
             self._report.log_summary()
-        return self._report.response(self.error)
+        if self.quotas is None and self.keys is None:
+            self._report.log_other_streams(self.lot.consumer, self.stream)
+        return self._report.response(self.error, MAX_REPORTED_KEYS if self.keys is None else None)
 
-    # --- reading records --------------------------------------------------------------------
-
-    def _read_claim(self) -> list[Record]:
-        records: list[Record] = []
-        room_bytes = CLAIM_BYTES
-        for hold in list(self._held.holds):
-            if room_bytes <= 0 or not self._read_page(hold):
-                continue
-            start = len(records)
-            for parked in hold.page[: self._claim_size(hold)]:
-                if room_bytes <= 0:
-                    break
-                try:
-                    payload = self._payload(parked)
-                except StoreUnavailable:
-                    raise
-                except ParkingError as error:
-                    if len(records) == start:  # Otherwise its predecessors are handled first.
-                        self._fail(hold, error, reason_of(error))
-                    break
-                room_bytes -= len(payload)
-                records.append(parked.record(payload))
-            if len(records) > start:
-                self._claimed.append((hold, len(records) - start))
-        self.finishing = frozenset(
-            hold.key.key
-            for hold, count in self._claimed
-            if hold.is_last_page and count == len(hold.page)
-        )
-        return records
-
-    def _payload(self, parked: Parked) -> bytes:
-        read = self._lot.store.payload
-        return self._lot.call(read, parked) if parked.data is None else read(parked)
-
-    def _read_page(self, hold: Hold) -> bool:
-        """Return whether the key has records to handle. A key without any is lifted."""
-        until_ms = self._timer.hold_until_ms()
-        is_stale = hold.tried_to_lift or until_ms - (hold.key.hold_until_ms or 0) > RENEW_MS
-        if is_stale and not hold.renew(until_ms):
-            # A lift whose response was lost looks like a lost hold.
-            lot = self._lot
-            if hold.tried_to_lift and not lot.call(lot.store.key, lot.consumer, hold.key.key_hash):
-                self._held.lifted(hold)
-            else:
-                hold.report.end = End.NOT_HELD
-                self._held.holds.remove(hold)
-            return False
-        if not hold.page:
-            is_healthy = hold.before.flowing or hold.report.handled
-            limit = self._claim_size(hold) * (READ_AHEAD if is_healthy else 1)
-            hold.read_page(min(limit, self._quota_left(hold)))
-        may_skip = self.skip_first and hold.page and not hold.report.skipped
-        if may_skip and self.skip_rev in (None, hold.page[0].rev):
-            number = hold.page[0].sequence_number
-            self._report.log.warning("Redrive skipped %s: %s", number, self.skip_first)
-            hold.report.skipped = 1
-            hold.remove(1)
-        if hold.lift():
-            self._held.lifted(hold)
-        return bool(hold.page)
-
-    def _claim_size(self, hold: Hold) -> int:
-        if hold.needs_isolation:
-            return 1
-        if hold.follows_call_failure:  # Doubling from one gets closer to the cause in every run.
-            return min(self.page_size, max(1, hold.report.handled))
-        return self.page_size
-
-    def _quota_left(self, hold: Hold) -> int:
-        if self.quotas is None:
-            return sys.maxsize
-        return self.quotas[hold.before] - hold.report.handled
-
-    # --- applying results -------------------------------------------------------------------
-
-    def _commit_key(self, hold: Hold, results: Mapping[int, Exception | None], span: range) -> None:
+    def _judge(self, hold: Hold, results: Mapping[int, Exception | None], span: range) -> _Outcome:
         settled, failure = 0, None
         for index in span:
             if index not in results:
@@ -226,22 +213,28 @@ class Redrive:
                 failure = error
                 break
             settled += 1
-        if settled and results[span.start] is None:
+        if settled and results[span.start] is None and not hold.report.handled:
             self._held.succeeded(hold)
-        hold.remove(settled)
-        hold.report.handled += settled
-        self._report.counters["RedrivenRecords"] += settled
-        if failure is not None:
-            self._fail(hold, failure, self.policies.reason(failure))
-        elif hold.lift():
-            self._held.lifted(hold)
-        elif self._quota_left(hold) <= 0:
+        if failure is None:
+            return _Outcome(settled, None)
+        reason, traceback = self.policies.reason(failure), self.policies.traceback(failure)
+        self._report.log_failure(hold.page[settled], failure, reason, traceback)
+        self._held.failed(hold)
+        return _Outcome(settled, (reason, traceback))
+
+    def _store(self, hold: Hold, outcome: _Outcome) -> None:
+        """Write one key's outcome to the table. Several keys are written at the same time."""
+        hold.remove(outcome.settled)
+        hold.report.handled += outcome.settled
+        if outcome.failure is not None:
+            hold.fail(*outcome.failure, self._timer.now_ms())
+        elif not hold.lift() and self._held.quota_left(hold) <= 0:
             self._held.pause(hold)
 
     def _drops(self, parked: Parked, error: Exception) -> bool:
         """Return whether the record's own policy drops it, within the credit of this run."""
-        if self.quotas is not None and isinstance(error, HandlerTimeout):
-            return False  # The record had only the time that a batch left over.
+        if isinstance(error, HandlerTimeout):
+            return False  # The record never has a whole invocation to itself.
         verdict = self.policies.judge(error, 1, 0.0, last=True)
         if verdict.action is not Action.DROP:
             return False
@@ -253,11 +246,6 @@ class Redrive:
             )
             return True
         return False
-
-    def _fail(self, hold: Hold, error: Exception, reason: str) -> None:
-        traceback = self.policies.traceback(error)
-        self._report.log_failure(hold.page[0], error, reason, traceback)
-        self._held.fail(hold, reason, traceback)
 
     @contextmanager
     def _ending_if_unavailable(self) -> Iterator[None]:

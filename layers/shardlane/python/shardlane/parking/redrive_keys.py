@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from shardlane.parking.hold import End, Hold, Redriven
 from shardlane.parking.keys import ParkedKey, is_crash_or_hang
-from shardlane.parking.records import new_token
+from shardlane.parking.records import UNKNOWN, Parked, new_token
 from shardlane.parking.redrive_lot import RedriveLot
 from shardlane.parking.redrive_report import RunReport
 from shardlane.parking.redrive_time import RunTimer
-from shardlane.parking.selection import Selection, move_hint
+from shardlane.parking.selection import Attempt, Selection
 
 SUSPECT_SHARE = 0.2
 """The part of a run that is reserved for keys that may kill or hang the process."""
@@ -26,6 +27,8 @@ class HeldKeys:
     report: RunReport
     hashes: Collection[str] | None
     quotas: Mapping[ParkedKey, int] | None
+    stream: str | None
+    key_filter: Callable[[ParkedKey], bool]
 
     def __post_init__(self) -> None:
         self.holder = new_token()
@@ -44,46 +47,59 @@ class HeldKeys:
         if self._suspects and not timer.has_time(1 - SUSPECT_SHARE):
             self._pause_all()
         else:
-            candidates = self._candidates()
-            while len(self.holds) < count and timer.has_time():
-                if (key := next(candidates, None)) is None:
-                    break
-                if key.is_held(timer.now_ms()):
-                    self.report.results[key.key_hash] = Redriven(End.NOT_HELD)
-                elif key.is_suspect:
-                    self._suspects.append(key)
-                else:
-                    self._acquire(key)
+            # Another run may have taken every key of a group.
+            while self._acquire_group(count - len(self.holds)) and not self.holds:
+                pass
         while self._suspects and not self.holds and timer.has_time():
             self._prepare_for_crash()
             key = min(self._suspects, key=_suspicion)
             self._suspects.remove(key)
-            self._acquire(key)
+            self._acquire([key])
+            for hold in self.holds:
+                hold.is_suspect = True
+
+    def for_each(self, holds: Sequence[Hold], step: Callable[[Hold], object]) -> None:
+        """Perform a step for several holds concurrently, and forget those that it has ended."""
+        try:
+            self.lot.for_each(holds, step)
+        finally:
+            for hold in holds:
+                if hold.has_ended:
+                    self._forget(hold)
+
+    def is_ours(self, record: Parked) -> bool:
+        """A damaged record, which names no stream, belongs to every run."""
+        return self.stream is None or record.stream in (self.stream, UNKNOWN, "")
+
+    def quota_left(self, hold: Hold) -> int:
+        if self.quotas is None:
+            return sys.maxsize
+        return self.quotas[hold.before] - hold.report.handled
 
     def succeeded(self, hold: Hold) -> None:
         if self._selection is not None:
             self._selection.succeeded(hold.before)
 
-    def fail(self, hold: Hold, reason: str, traceback: str) -> None:
-        self.holds.remove(hold)
-        hold.fail(reason, traceback, self.timer.now_ms())
+    def failed(self, hold: Hold) -> None:
         if self._selection is not None:
             self._selection.failed(hold.before)
-            self._selection.released(hold.key)
-
-    def lifted(self, hold: Hold) -> None:
-        self.holds.remove(hold)
-        hold.report.end = End.LIFTED
-        self.report.counters["LiftedKeys"] += 1
-        if self._selection is not None:
-            self._selection.lifted(hold.before)
-        move_hint(self.lot, hold.before.hint, None)
 
     def pause(self, hold: Hold) -> None:
-        self.holds.remove(hold)
+        """The step that releases a key which has not failed."""
         hold.pause(self.timer.now_ms(), keep_schedule=self.quotas is not None)
-        if self._selection is not None:
-            self._selection.released(hold.key)
+
+    def leave_to_its_stream(self, hold: Hold) -> None:
+        hold.report.end = End.OTHER_STREAM
+        self.report.other_streams.add(hold.page[0].stream)
+        self.for_each([hold], self.pause)
+
+    def suspect(self, hold: Hold) -> None:
+        """Put back a key whose first record hung after the key was parked for another error."""
+        self.for_each([hold], self.pause)
+        if hold.attempt is Attempt.DUE:
+            self._suspects.append(replace(hold.key, holder=None))
+        else:
+            del self.report.results[hold.key.key_hash]
 
     def close(self) -> None:
         """Release the remaining holds, and save what the next run needs."""
@@ -102,24 +118,66 @@ class HeldKeys:
             self._requested = iter(self.quotas)
             return self._requested
         if self._selection is None:
-            self._selection = Selection(self.lot, self.timer.now_ms)
+            self._selection = Selection(
+                self.lot, self.timer.now_ms, self.timer.budget_s, self.stream
+            )
         if self.hashes is None:
-            return self._selection.take()
+            # Slow probes must not use up the time of the suspects, which are due.
+            return self._selection.take(may_probe=lambda: not self._suspects)
         found = self.lot.find_hashes(self.hashes)
         missing = (each for each in self.hashes if each not in found)
         self.report.results |= {each: Redriven(End.NOT_PARKED) for each in missing}
         self._requested = (found[each] for each in dict.fromkeys(self.hashes) if each in found)
         return self._requested
 
-    def _acquire(self, key: ParkedKey) -> None:
-        """The attempt counts from here, so that a crash delays the key like any other failure."""
-        request = (key, self.holder, round(self.timer.now_ms()), self.timer.hold_until_ms())
-        held = self.lot.call(self.lot.store.acquire, *request)
-        if held is None:
-            self.report.results[key.key_hash] = Redriven(End.NOT_HELD)
-        else:
-            self.holds.append(hold := Hold(self.lot, key, held))
-            self.report.results[key.key_hash] = hold.report
+    def _acquire_group(self, count: int) -> bool:
+        """Try to hold up to ``count`` further keys. Return whether there was any candidate."""
+        candidates, group, found = self._candidates(), list[ParkedKey](), False
+        while len(group) < count and self.timer.has_time():
+            if (key := next(candidates, None)) is None:
+                break
+            found = True
+            if key.is_held(self.timer.now_ms()):
+                self.report.results[key.key_hash] = Redriven(End.NOT_HELD)
+            elif self.key_filter(key):
+                (self._suspects if key.is_suspect else group).append(key)
+        self._acquire(group)
+        return found
+
+    def _acquire(self, keys: Sequence[ParkedKey]) -> None:
+        outcomes: dict[str, Hold | Redriven] = {}
+        try:
+            self.lot.for_each(keys, lambda key: outcomes.update({key.key: self._hold(key)}))
+        finally:
+            for key in keys:
+                if isinstance(outcome := outcomes.get(key.key), Hold):
+                    self.holds.append(outcome)
+                    self.report.results[key.key_hash] = outcome.report
+                elif outcome is not None:
+                    self.report.results[key.key_hash] = outcome
+                    if outcome.at is not None:
+                        self.report.other_streams.add(outcome.at.stream)
+
+    def _hold(self, key: ParkedKey) -> Hold | Redriven:
+        """The attempt counts from here, so that a key that ends the process is delayed too."""
+        lot, timer, selection = self.lot, self.timer, self._selection
+        if self.stream is not None:  # Even a brief hold could make the key miss its own run.
+            heads = lot.call(lot.store.parked, lot.consumer, key.key_hash, 1)
+            if heads and not self.is_ours(heads[0]):
+                return Redriven(End.OTHER_STREAM, at=replace(heads[0], data=None))
+        request = (key, self.holder, round(timer.now_ms()), timer.hold_until_ms())
+        if (held := lot.call(lot.store.acquire, *request)) is None:
+            return Redriven(End.NOT_HELD)
+        return Hold(lot, key, held, Attempt.DUE if selection is None else selection.attempt_of(key))
+
+    def _forget(self, hold: Hold) -> None:
+        self.holds.remove(hold)
+        is_lifted = hold.report.end is End.LIFTED
+        self.report.counters["LiftedKeys"] += is_lifted
+        if self._selection is not None and is_lifted:
+            self._selection.lifted(hold.before)
+        elif self._selection is not None:
+            self._selection.released(hold.key)
 
     def _prepare_for_crash(self) -> None:
         if not self._has_met_suspect and self._selection is not None:
@@ -128,8 +186,7 @@ class HeldKeys:
             self.publish()
 
     def _pause_all(self) -> None:
-        while self.holds:
-            self.pause(self.holds[0])
+        self.for_each(list(self.holds), self.pause)
 
 
 def _suspicion(key: ParkedKey) -> tuple[int, bool, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from shardlane.parking.events import REDRIVE
@@ -29,6 +30,8 @@ class RunReport:
         """The result for each key hash."""
         self.counters: Counter[str] = Counter()
         """The metrics that were not published yet."""
+        self.other_streams: set[str] = set()
+        """The streams whose records the run has left alone."""
         self._publish = publish
         self._tracebacks = TracebackLimiter()
 
@@ -44,6 +47,17 @@ class RunReport:
             keys = ", ".join(f"{count} {end}" for end, count in ends.items())
             self.log.info("Redrive handled %d records. Keys: %s.", handled, keys)
 
+    def log_other_streams(self, consumer: str, stream: str | None) -> None:
+        if self.other_streams:
+            self.log.warning(
+                "The parking lot of consumer %r has records of %s, which the handler of stream %r "
+                "leaves parked. Give each subscription a ParkingLot with its own consumer name. "
+                "If nothing reads such a stream any more, call redrive(stream=NAME).",
+                consumer,
+                ", ".join(f"stream {name!r}" for name in sorted(self.other_streams)),
+                stream,
+            )
+
     def publish(self, census: Census | None, now_ms: float) -> None:
         values: dict[str, float] = {name: self.counters.pop(name, 0) for name in _COUNTERS}
         if census is not None:
@@ -57,8 +71,10 @@ class RunReport:
         if self._publish is not None and values:
             self._publish(values)
 
-    def response(self, error: str) -> dict[str, Any]:
-        results = {hash_: _described(each) for hash_, each in self.results.items()}
+    def response(self, error: str, max_keys: int | None) -> dict[str, Any]:
+        results = {
+            hash_: _described(each) for hash_, each in islice(self.results.items(), max_keys)
+        }
         return {"batchItemFailures": [], OURS: {REDRIVE: {"keys": results, "error": error}}}
 
 

@@ -8,21 +8,34 @@ through all keys from a stored cursor and counts them on its way.
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
+from enum import Enum
 
+from shardlane.parking.early import EarlyRetries
 from shardlane.parking.keys import HOUR_MS, MAX_HINT_LEVEL, SCHEDULE_TOLERANCE_MS, Hint, ParkedKey
 from shardlane.parking.lot import OpenLot
 
 PAGE_KEYS = 100
 MAX_SWEPT_KEYS = 5_000
-"""Keys that one run reads in the sweep."""
+"""Keys that one run passes over in the sweep."""
 MAX_HINTS = 500
 """Hints of one level that one run reads."""
-MAX_EARLY_FAILURES = 3
-"""Consecutive failures after which keys of an error class are no longer tried early."""
-MAX_RECOVERED_CLASSES = 20
+MAX_CHOSEN_KEYS = 10_000
+"""Keys that one run tries. It keeps a result for each in memory."""
+FAILURES_PER_BUDGET_S = 50
+"""Limits the consecutive failures of a run, and so the cost of an incident while it lasts."""
+
+
+class Attempt(Enum):
+    """Why a key is tried."""
+
+    DUE = "due"
+    """The key is due or was requested."""
+    EARLY = "early"
+    PROBE = "probe"
 
 
 @dataclass(slots=True)
@@ -82,7 +95,13 @@ def move_hint(lot: OpenLot, old: Hint | None, new: Hint | None) -> None:
 class Selection:
     """The keys of one run. Creating it reads the first page of keys and the saved state."""
 
-    def __init__(self, lot: OpenLot, now_ms: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        lot: OpenLot,
+        now_ms: Callable[[], float],
+        budget_s: float = math.inf,
+        stream: str | None = None,
+    ) -> None:
         self._lot, self._now_ms = lot, now_ms
         first = lot.first_page(PAGE_KEYS)
         self._is_large, self._first_page = first.truncated, first.keys
@@ -94,41 +113,40 @@ class Selection:
         state.hints_first = not state.hints_first
         self._state = state if self._is_large else SweepState(recovered=state.recovered)
         self._chosen: set[str] = set()
-        self._early: set[str] = set()
-        """Keys of the current claim that are not due."""
-        self._early_successes = 0
-        self._early_failures: dict[str, int] = {}
+        self._early = EarlyRetries(lot, now_ms, self._state.recovered, stream)
+        self._attempts: dict[str, Attempt] = {}
+        """The chosen keys that are not due."""
+        self._probes: list[ParkedKey] | None = None
+        self._failures, self._max_failures = 0, max(PAGE_KEYS, FAILURES_PER_BUDGET_S * budget_s)
         sources = [self._hinted(), self._swept()] if self._is_large else [self._listed()]
         self._sources = deque(sources if state.hints_first else reversed(sources))
 
-    def take(self) -> Iterator[ParkedKey]:
+    def take(self, may_probe: Callable[[], bool]) -> Iterator[ParkedKey]:
         """Yield keys for one claim. After its results, another call may yield more."""
-        self._early.clear()
-        while len(self._early) < MAX_EARLY_FAILURES + self._early_successes:
-            if (key := self._next()) is None:
+        max_attempts = len(self._attempts) + self._early.window
+        while len(self._attempts) < max_attempts and len(self._chosen) < MAX_CHOSEN_KEYS:
+            if (key := self._next()) is not None:
+                if not key.tries.is_due(self._now_ms()):
+                    self._attempts[key.key] = Attempt.EARLY
+            elif may_probe() and (key := self._next_probe()) is not None:
+                self._attempts[key.key] = Attempt.PROBE
+            else:
                 return
             self._chosen.add(key.key)
-            if not key.tries.is_due(self._now_ms()):
-                self._early.add(key.key)
             yield key
 
+    def attempt_of(self, key: ParkedKey) -> Attempt:
+        return self._attempts.get(key.key, Attempt.DUE)
+
     def succeeded(self, key: ParkedKey) -> None:
-        """Note a handled record, which suggests that the key's kind of failure is fixed."""
-        recovered = self._state.recovered
-        recovered[key.error_class] = self._now_ms()
-        if len(recovered) > MAX_RECOVERED_CLASSES:
-            del recovered[min(recovered, key=recovered.__getitem__)]
-        self._early_failures.pop(key.error_class, None)
-        self._early_successes += key.key in self._early
+        """Note that a key's first record was handled, which suggests that its error is fixed."""
+        self._failures = 0
+        self._early.succeeded(key, was_early=key.key in self._attempts)
 
     def failed(self, key: ParkedKey) -> None:
-        if key.tries.is_due(self._now_ms()):
-            return
-        failures = self._early_failures.get(key.error_class, 0) + 1
-        self._early_failures[key.error_class] = failures
-        self._early_successes = 0
-        if failures >= MAX_EARLY_FAILURES:
-            self._state.recovered.pop(key.error_class, None)
+        self._failures += 1
+        if key.key in self._attempts:
+            self._early.failed(key)
 
     def released(self, key: ParkedKey) -> None:
         if key.key in self._first_page:
@@ -157,21 +175,28 @@ class Selection:
             self._saved = state
 
     def _next(self) -> ParkedKey | None:
+        if self._failures >= self._max_failures:
+            return None
         while self._sources:
             source = self._sources.popleft()
             if (key := next(filter(self._is_wanted, source), None)) is not None:
                 self._sources.append(source)
                 return key
         # A success in this run may have qualified keys that were passed over.
+        if self._is_large and self._early.has_missed_keys():
+            self._sources.append(self._swept())
+            return self._next()
         return next(filter(self._is_wanted, self._first_page.values()), None)
 
     def _is_wanted(self, key: ParkedKey) -> bool:
         if key.key in self._chosen:
             return False
-        now_ms, recovered = self._now_ms(), self._state.recovered
-        if key.tries.is_due(now_ms):
-            return True
-        return bool(recovered) and key.error_class in recovered and key.may_retry_early(now_ms)
+        return key.tries.is_due(self._now_ms()) or self._early.wants(key)
+
+    def _next_probe(self) -> ParkedKey | None:
+        if self._probes is None:
+            self._probes = self._early.take_probes(self._chosen)
+        return next((key for key in self._probes if key.key not in self._chosen), None)
 
     def _listed(self) -> Iterator[ParkedKey]:
         keys = self._first_page.values()
@@ -197,13 +222,15 @@ class Selection:
 
     def _swept(self) -> Iterator[ParkedKey]:
         lot, state = self._lot, self._state
-        start, has_wrapped = state.cursor, False
-        for _ in range(MAX_SWEPT_KEYS // PAGE_KEYS):
+        start, has_wrapped, passed = state.cursor, False, 0
+        while passed < MAX_SWEPT_KEYS:
             page = lot.call(lot.store.keys, lot.consumer, PAGE_KEYS, state.cursor)
             for key in page:
                 state.cursor = key.key_hash
                 state.current.add(key)
                 yield key
+                passed -= key.key in self._chosen
+            passed += PAGE_KEYS
             if len(page) < PAGE_KEYS:
                 state.cursor, state.current, state.complete = "", Census(), state.current
                 if has_wrapped or not start:

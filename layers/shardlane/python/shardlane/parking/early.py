@@ -1,0 +1,153 @@
+"""Decides which keys are tried before they are due, so that a fix is noticed and applied quickly.
+
+Keys that were parked for the same error class probably have the same cause.
+
+- A few waiting keys are *probed* every minute. A failed probe does not change its key's schedule.
+- Any success starts a *round* for its class, in which the keys that failed before it get one
+  attempt each. Three consecutive failures suspend the round.
+
+Neither applies to a key that crashed or hung.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field
+from functools import cached_property
+
+from shardlane.parking.keys import HOUR_MS, MINUTE_MS, SCHEDULE_TOLERANCE_MS, ParkedKey
+from shardlane.parking.lot import OpenLot
+
+MAX_PROBES = 3
+"""Per minute, for all processes together."""
+KEYS_PER_PROBE = 4
+"""Limits how often the few bad records of a small class repeat their side effects."""
+MAX_SAMPLED_KEYS = 100
+"""The waiting keys of one class that take turns as probes."""
+MAX_EARLY_FAILURES = 3
+ROUND_INTERVAL_MS = 4 * MINUTE_MS - SCHEDULE_TOLERANCE_MS
+MAX_RECOVERED_CLASSES = 20
+
+
+@dataclass(slots=True)
+class _State:
+    """Has its own item, because release 0.3 discards a sweep state with unknown fields."""
+
+    probed_minute: int = -1
+    rounds: dict[str, float] = field(default_factory=dict)
+    """The start of each error class's latest round."""
+
+
+class EarlyRetries:
+    """The early attempts of one run.
+
+    Args:
+        recovered: The last success of each class whose round is not suspended. It is updated in
+            place, and the caller saves it.
+    """
+
+    def __init__(
+        self,
+        lot: OpenLot,
+        now_ms: Callable[[], float],
+        recovered: dict[str, float],
+        stream: str | None,
+    ) -> None:
+        self._lot, self._now_ms, self._recovered = lot, now_ms, recovered
+        self._item = f"{lot.consumer}#early#{stream or ''}"
+        self._minute = int(now_ms() // MINUTE_MS)
+        self._waiting: defaultdict[str, dict[str, ParkedKey]] = defaultdict(dict)
+        self._revisited: set[str] = set()
+        self._failures: Counter[str] = Counter()
+        """Consecutive early failures by class."""
+        self._balance = MAX_EARLY_FAILURES
+
+    @property
+    def window(self) -> int:
+        """How many early attempts one claim may contain. It grows while they succeed."""
+        return max(1, self._balance)
+
+    def wants(self, key: ParkedKey) -> bool:
+        """Return whether a key that is not due is part of a round. Otherwise it may be probed."""
+        if not key.may_retry_early(self._now_ms()):
+            return False
+        name = key.error_class
+        if name in self._recovered and self._is_in_round(key):
+            return True
+        if len(self._waiting[name]) < MAX_SAMPLED_KEYS:
+            self._waiting[name][key.key] = key
+        return False
+
+    def has_missed_keys(self) -> bool:
+        """Return, once per class, whether a round has begun for keys that ``wants`` declined."""
+        names = (self._recovered.keys() & self._waiting.keys()) - self._revisited
+        missed = {x for x in names if any(map(self._is_in_round, self._waiting[x].values()))}
+        self._revisited |= missed
+        return bool(missed)
+
+    def take_probes(self, chosen: set[str]) -> list[ParkedKey]:
+        """Return this minute's probes, unless another run took them. ``chosen`` keys have run."""
+        candidates: list[ParkedKey] = []
+        for name, sample in sorted(self._waiting.items()):
+            keys = [sample[x] for x in sorted(sample.keys() - chosen) if not sample[x].tries.rests]
+            if not self._failures[name]:
+                candidates += self._in_turn(keys, len(keys) // KEYS_PER_PROBE)
+        if not candidates:
+            return []
+        self._state = self._read_state()
+        if self._state.probed_minute == self._minute:
+            return []
+        self._state.probed_minute = self._minute
+        self._save_state()
+        return self._in_turn(candidates, len(candidates))
+
+    def succeeded(self, key: ParkedKey, *, was_early: bool) -> None:
+        name, recovered = key.error_class, self._recovered
+        if was_early:
+            self._failures[name] = 0
+            self._balance = self.window + 1
+        if self._failures[name] < MAX_EARLY_FAILURES:
+            recovered[name] = self._now_ms()
+        if len(recovered) > MAX_RECOVERED_CLASSES:
+            del recovered[min(recovered, key=recovered.__getitem__)]
+
+    def failed(self, key: ParkedKey) -> None:
+        """Note the failure of an early attempt."""
+        self._balance -= 1
+        self._failures[key.error_class] += 1
+        if self._failures[key.error_class] >= MAX_EARLY_FAILURES:
+            self._recovered.pop(key.error_class, None)
+
+    def _is_in_round(self, key: ParkedKey) -> bool:
+        name, tried_ms, now_ms = key.error_class, key.tried_ms, self._now_ms()
+        if tried_ms >= self._recovered[name]:
+            return False
+        rounds = self._state.rounds
+        if name not in rounds or now_ms - rounds[name] >= ROUND_INTERVAL_MS:
+            rounds[name] = int(now_ms)
+            self._save_state()
+        return tried_ms < rounds[name]
+
+    def _in_turn(self, keys: list[ParkedKey], count: int) -> list[ParkedKey]:
+        """Choose by the minute, so that simultaneous runs compete for the same holds."""
+        count = min(count, MAX_PROBES)
+        return [keys[(self._minute * count + index) % len(keys)] for index in range(count)]
+
+    @cached_property
+    def _state(self) -> _State:
+        return self._read_state()
+
+    def _read_state(self) -> _State:
+        text, now_ms = self._lot.call(self._lot.store.sweep_state, self._item), self._now_ms()
+        try:
+            values = json.loads(text)
+            rounds = {x: ms for x, ms in values["rounds"].items() if abs(now_ms - ms) < HOUR_MS}
+            return _State(values["probed_minute"], rounds)
+        except (ValueError, TypeError, KeyError, AttributeError):
+            return _State()
+
+    def _save_state(self) -> None:
+        text = json.dumps(asdict(self._state))
+        self._lot.call(self._lot.store.save_sweep_state, self._item, text)

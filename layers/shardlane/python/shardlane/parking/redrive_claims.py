@@ -1,0 +1,144 @@
+"""Reads the records of a redrive's next claim from the keys that it holds."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.parking.hold import PAGE_BYTES, Hold
+from shardlane.parking.keys import is_crash_or_hang
+from shardlane.parking.redrive_keys import HeldKeys
+from shardlane.parking.redrive_lot import MAX_CONCURRENT_KEYS
+from shardlane.parking.stores import MOST_BEHIND
+from shardlane.policy import Policies
+from shardlane.record import Record
+from shardlane.tracebacks import reason_of
+
+CLAIM_KEYS = MAX_CONCURRENT_KEYS
+"""Keys in one claim, unless workers or bulk calls need more. A crash delays all of them."""
+MAX_BULK_KEYS = 256
+CLAIM_BYTES = 4_000_000
+CLAIM_RECORDS = 10_000
+"""A claim ends at either size, so that it needs no more memory than a Lambda event."""
+RECORDS_PER_BUDGET_S = 200
+"""Limits one key's part of a claim, so that there is time to delete it. The key's partition
+accepts at most 500 deletions per second."""
+QUICK_CLAIM_MS = 1_000
+"""Claims grow until they take this much longer than the run's quickest one."""
+READ_AHEAD = 4
+"""For how many claims a key that is making progress is read at once."""
+RENEW_MS = 5_000
+
+
+@dataclass(eq=False)
+class Claims:
+    """``Redrive`` documents the arguments."""
+
+    held: HeldKeys
+    policies: Policies
+    workers: int
+    page_size: int
+    bulk_size: int
+    skip_first: str
+    skip_rev: str | None
+
+    def __post_init__(self) -> None:
+        self.key_count = self.workers
+        """How many keys to hold for the next claim."""
+        self.current: list[tuple[Hold, int]] = []
+        """The holds of the current claim, each with its number of records."""
+        self._room_bytes = self._room_records = 0
+        self._quickest_ms = math.inf
+
+    def read(self) -> list[Record]:
+        """Return the first records of the held keys. A key without any is lifted."""
+        records: list[Record] = []
+        holds, claimed = list(self.held.holds), []
+        self._room_bytes, self._room_records = CLAIM_BYTES, CLAIM_RECORDS
+        while holds and self._has_room():
+            group, holds = holds[:MAX_CONCURRENT_KEYS], holds[MAX_CONCURRENT_KEYS:]
+            self.held.for_each(group, self._read_page)
+            for hold in group:
+                if not hold.has_ended and (taken := self._take(hold)):
+                    records += taken
+                    claimed.append((hold, len(taken)))
+        self.current = claimed
+        return records
+
+    def resize(self) -> None:
+        """After a claim is committed, choose the number of keys in the next one."""
+        timer, max_keys = self.held.timer, CLAIM_KEYS
+        took_ms, records = timer.claim_age_ms(), CLAIM_RECORDS - self._room_records
+        # A bulk call or a write after the batch takes its time however small the claim is.
+        self._quickest_ms = min(self._quickest_ms, took_ms)
+        is_quick = took_ms - self._quickest_ms < min(QUICK_CLAIM_MS, timer.budget_s * 100)
+        if self.bulk_size > 1:
+            to_fill_calls = self.key_count * self.bulk_size * self.workers // max(1, records)
+            max_keys = max(max_keys, min(to_fill_calls, MAX_BULK_KEYS))
+        grows = is_quick and self._has_room()
+        count = min(max_keys, 2 * self.key_count) if grows else self.key_count // 2
+        self.key_count = max(self.workers, count)
+
+    def _has_room(self) -> bool:
+        return self._room_bytes > 0 and self._room_records > 0
+
+    def _read_page(self, hold: Hold) -> None:
+        """Fill the key's page or end its hold. Several keys are read at the same time."""
+        held, until_ms = self.held, self.held.timer.hold_until_ms()
+        is_stale = hold.tried_to_lift or until_ms - (hold.key.hold_until_ms or 0) > RENEW_MS
+        if is_stale and not hold.renew(until_ms):
+            return
+        if not hold.page:
+            limit, max_bytes = self._size(hold), PAGE_BYTES
+            if limit > MOST_BEHIND:
+                max_bytes = max(max_bytes, CLAIM_BYTES // 2 // len(held.holds))
+            elif hold.before.flowing or hold.report.handled:
+                limit *= READ_AHEAD
+            hold.read_page(min(limit, held.quota_left(hold)), max_bytes)
+        may_skip = self.skip_first and hold.page and not hold.report.skipped
+        if may_skip and held.is_ours(head := hold.page[0]) and self.skip_rev in (None, head.rev):
+            held.report.log.warning("Redrive skipped %s: %s", head.sequence_number, self.skip_first)
+            hold.report.skipped = 1
+            hold.remove(1)
+        hold.lift()
+
+    def _take(self, hold: Hold) -> list[Record]:
+        held, records = self.held, list[Record]()
+        if not hold.page:
+            return []
+        if not held.is_ours(hold.page[0]):
+            held.leave_to_its_stream(hold)
+        elif is_crash_or_hang(hold.page[0].reason) and not (hold.is_suspect or hold.has_progressed):
+            held.suspect(hold)
+        for parked in () if hold.has_ended else hold.page[: self._size(hold)]:
+            if not (self._has_room() and held.is_ours(parked)):
+                break
+            try:
+                payload = held.lot.payload(parked)
+            except StoreUnavailable:
+                raise
+            except ParkingError as error:
+                if not records:  # Otherwise its predecessors are handled first.
+                    self._fail_unreadable(hold, error)
+                break
+            self._room_bytes -= len(payload)
+            self._room_records -= 1
+            records.append(parked.record(payload))
+        return records
+
+    def _fail_unreadable(self, hold: Hold, error: ParkingError) -> None:
+        held, failure = self.held, (reason_of(error), self.policies.traceback(error))
+        held.report.log_failure(hold.page[0], error, *failure)
+        held.failed(hold)
+        held.for_each([hold], lambda each: each.fail(*failure, held.timer.now_ms()))
+
+    def _size(self, hold: Hold) -> int:
+        """Return how many records of the key one claim may have."""
+        if hold.needs_isolation:
+            return 1
+        deletable = RECORDS_PER_BUDGET_S * self.held.timer.budget_s
+        size = max(self.page_size, int(min(self.bulk_size, deletable)))
+        if hold.follows_call_failure:  # Doubling from one gets closer to the cause in every run.
+            return min(size, max(1, hold.report.handled))
+        return size
