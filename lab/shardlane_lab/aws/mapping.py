@@ -1,6 +1,6 @@
 """An event source mapping: reads a stream's shards and drives a function with their records.
 
-The way of a record: ``Poller`` or ``Subscriber`` reads it, ``ShardBacklog.add`` filters it and
+The way of a record: one of the ``readers`` reads it, ``ShardBacklog.add`` filters it and
 gives it to one of the shard's slices, ``Slice`` takes it in a batch through the function until it
 is settled, and ``ShardBacklog.settle`` moves the checkpoint. What becomes of a batch is decided in
 ``batches``. All of it runs on a real event loop or in virtual time.
@@ -13,8 +13,7 @@ import logging
 import random
 import zlib
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -37,6 +36,9 @@ from shardlane_lab.aws.batches import (
 from shardlane_lab.aws.filters import Filters
 from shardlane_lab.aws.functions import WallClock
 from shardlane_lab.aws.mapping_config import MappingConfig, MappingIdentity
+from shardlane_lab.aws.readers import EventSource, Poller, Subscriber
+from shardlane_lab.aws.readers import PollTiming as PollTiming
+from shardlane_lab.aws.readers import Position as Position
 from shardlane_lab.aws.sandbox import InvokeResult
 from shardlane_lab.aws.windows import Window
 from shardlane_lab.errors import InvocationRefused, MappingFailed
@@ -47,78 +49,15 @@ from shardlane_lab.metric import Datum, Observer, dimensions
 MAX_WAITING_RECORDS = 10_000
 """Of one shard, read and not yet handled; the reader waits beyond it, so that a slice that
 retries for ever does not fill the memory with the records of the others."""
-BETWEEN_SUBSCRIPTIONS_S = 5.0
-"""A new subscription is refused within five seconds of the last."""
-REFUSED_PAUSE_S = 1.0
-"""Fixed: backing off further would only add to the delay of what waits in the shard."""
-SILENCE_S = 35.0
-"""An idle subscription gets an event every few seconds: one that is silent for so long is dead."""
-PASSING = frozenset(
-    {
-        "ProvisionedThroughputExceededException",
-        "LimitExceededException",
-        "KMSThrottlingException",
-        "InternalFailureException",
-        "ServiceUnavailable",
-    }
-)
-"""Refusals that pass by themselves."""
 SHARD_END: Mapping[str, Any] = {"Type": "SHARD_END"}
 """The checkpoint of a shard that was closed and is finished."""
 
 log = logging.getLogger(__name__)
 
-Position = Mapping[str, Any]
-"""A ``StartingPosition`` of ``SubscribeToShard``."""
 Invoke = Callable[[dict[str, Any]], Awaitable[InvokeResult]]
 """Runs the function with an event; raises ``InvocationRefused`` if the service would not."""
 Destination = Callable[[dict[str, Any]], Awaitable[None]]
 """Takes an on-failure message; any exception counts as not delivered."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PollTiming:
-    """When a standard mapping polls a shard: durations in seconds. Source of the base rate:
-    "Polling and batching streams", Lambda Developer Guide: once a second a shard, and on at once
-    while there is more."""
-
-    interval_s: float = 1.0
-    jitter_s: float = 0.0
-    """Standard deviation of the interval."""
-    hiccup_probability: float = 0.0
-    """Of a poll that comes late, by ``hiccup_mean_s`` on average (exponential)."""
-    hiccup_mean_s: float = 0.0
-    before_invoke_s: float = 0.0
-    """Between the poll's answer and the invocation."""
-    catch_up_s: float = 0.2
-    """Between two polls while there is more: the shard's 5 calls a second."""
-
-    @classmethod
-    def exact(cls) -> PollTiming:
-        """As documented, without noise."""
-        return cls()
-
-    @classmethod
-    def measured(cls) -> PollTiming:
-        """Fitted to a published measurement of one mapping on one shard (Tokyo, 5 records/s)."""
-        return cls(
-            interval_s=0.995,
-            jitter_s=0.045,
-            hiccup_probability=0.02,
-            hiccup_mean_s=0.85,
-            before_invoke_s=0.012,
-        )
-
-    def next_s(self, behind: bool, rng: random.Random) -> float:
-        """From the start of one poll to the start of the next."""
-        if behind:
-            return self.catch_up_s
-        pause_s = self.interval_s
-        if self.jitter_s:
-            pause_s += rng.gauss(0.0, self.jitter_s)
-        if self.hiccup_probability and rng.random() < self.hiccup_probability:
-            pause_s += rng.expovariate(1.0 / self.hiccup_mean_s)
-        return max(self.catch_up_s, pause_s)
 
 
 @dataclass(slots=True)
@@ -157,12 +96,14 @@ class EventSourceMapping:
     retention_ms: float = field(default=0.0, init=False)
     """Of the stream: what is older is gone."""
     filters: Filters = field(init=False)
+    _source: EventSource = field(init=False)
     _finished: set[str] = field(default_factory=set, init=False)
     _running: set[str] = field(default_factory=set, init=False)
     _stopping: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     def __post_init__(self) -> None:
         self.filters = Filters(self.config.filters)
+        self._source = EventSource(self.kinesis, self.identity, self.timing, self.rng)
 
     def stop(self) -> None:
         """Ends ``run``; a batch under way is read again after the next start."""
@@ -193,7 +134,7 @@ class EventSourceMapping:
 
     async def _read_all(self) -> None:
         stream = {"StreamARN": self.identity.stream_arn}
-        summary = await self.call("DescribeStreamSummary", stream)
+        summary = await self._source.call("DescribeStreamSummary", stream)
         hours = summary["StreamDescriptionSummary"]["RetentionPeriodHours"]
         self.retention_ms = hours * 3_600_000.0
         shards = await self._list_shards()
@@ -214,7 +155,7 @@ class EventSourceMapping:
         request = {"StreamARN": self.identity.stream_arn}
         shards: list[dict[str, Any]] = []
         while True:
-            answer = await self.call("ListShards", request)
+            answer = await self._source.call("ListShards", request)
             shards += answer["Shards"]
             if "NextToken" not in answer:
                 return shards
@@ -240,9 +181,10 @@ class EventSourceMapping:
                 again = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
                 self.checkpoints.save(shard_id, again)
             reads = Subscriber if self.identity.consumer_arn else Poller
-            reader = reads(self, ShardBacklog(self, shard_id), again)
+            shard = ShardBacklog(self, shard_id)
+            reader = reads(self._source, shard, again)
             readers.append(reader)
-            group.create_task(self._read_shard(group, reader, start))
+            group.create_task(self._read_shard(group, shard, reader, start))
         return readers
 
     def _position(self, shard_id: str, parents: Sequence[str]) -> Position:
@@ -259,10 +201,13 @@ class EventSourceMapping:
         return {"Type": self.config.starting_position}
 
     async def _read_shard(
-        self, mapping: asyncio.TaskGroup, reader: Poller | Subscriber, start: Position
+        self,
+        mapping: asyncio.TaskGroup,
+        shard: ShardBacklog,
+        reader: Poller | Subscriber,
+        start: Position,
     ) -> None:
         """Until the shard has ended and is settled; then its children may start."""
-        shard = reader.shard
         async with asyncio.TaskGroup() as group:
             group.create_task(reader.read(start))
             for each in shard.slices:
@@ -270,21 +215,6 @@ class EventSourceMapping:
         self.checkpoints.save(shard.shard_id, SHARD_END)
         self._running.discard(shard.shard_id)
         self._start(mapping, await self._list_shards())
-
-    async def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
-        """Waits while the service refuses for a reason that passes by itself, and after a broken
-        connection; raises ``ServiceError`` for what does not pass."""
-        ceiling_s = 0.2
-        while True:
-            try:
-                return await self.kinesis.call(operation, request)
-            except ServiceError as error:
-                if error.code not in PASSING:
-                    raise
-            except ConnectionError as broken:
-                log.debug("%s got no response: %r", operation, broken)
-            await asyncio.sleep(self.rng.uniform(0.0, ceiling_s))
-            ceiling_s = min(5.0, ceiling_s * 2)
 
     def count(self, name: str, value: float) -> None:
         """A metric of the mapping, if it asks for them (source: "Types of metrics for Lambda
@@ -303,129 +233,6 @@ class EventSourceMapping:
 
 def _parents(shard: Mapping[str, Any]) -> list[str]:
     return [shard[name] for name in ("ParentShardId", "AdjacentParentShardId") if shard.get(name)]
-
-
-# --- reading a shard --------------------------------------------------------------------------
-
-
-class Poller:
-    """Reads one shard by polling: a mapping on the stream itself. ``again`` is where reading starts
-    anew should the first iterator expire before it brought a record."""
-
-    def __init__(self, mapping: EventSourceMapping, shard: ShardBacklog, again: Position) -> None:
-        self._mapping = mapping
-        self.shard = shard
-        self._again = again
-        self.positioned = asyncio.Event()
-
-    async def read(self, start: Position) -> None:
-        """Until the end of the shard."""
-        iterator: str | None = await self._open(start)
-        self.positioned.set()
-        clock = asyncio.get_running_loop().time
-        while iterator is not None:
-            await self.shard.wait_wanted()
-            started_s = clock()
-            answer = await self._poll(iterator)
-            self.shard.add(answer["Records"], clock())
-            iterator = answer.get("NextShardIterator")
-            behind = answer["MillisBehindLatest"] > 0
-            if iterator is not None:
-                due_s = started_s + self._mapping.timing.next_s(behind, self._mapping.rng)
-                await asyncio.sleep(max(0.0, due_s - clock()))
-        self.shard.close()
-
-    async def _poll(self, iterator: str) -> dict[str, Any]:
-        """Keeps the iterator through throttling; opens a new one after the last record read when
-        it has expired."""
-        try:
-            return await self._mapping.call("GetRecords", {"ShardIterator": iterator})
-        except ServiceError as error:
-            if error.code != "ExpiredIteratorException":
-                raise
-        last = self.shard.last_read
-        after = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": last}
-        return await self._poll(await self._open(after if last else self._again))
-
-    async def _open(self, position: Position) -> str:
-        request = {
-            "StreamARN": self._mapping.identity.stream_arn,
-            "ShardId": self.shard.shard_id,
-            "ShardIteratorType": position["Type"],
-        }
-        if "SequenceNumber" in position:
-            request["StartingSequenceNumber"] = position["SequenceNumber"]
-        if "Timestamp" in position:
-            request["Timestamp"] = position["Timestamp"]
-        answer = await self._mapping.call("GetShardIterator", request)
-        return str(answer["ShardIterator"])
-
-
-class Subscriber:
-    """Reads one shard by enhanced fan-out: a mapping on a registered stream consumer. ``again`` is
-    where the next subscription starts should the first bring no event.
-
-    Source: ``SubscribeToShard``, Kinesis API reference: a subscription ends after five minutes.
-    """
-
-    def __init__(self, mapping: EventSourceMapping, shard: ShardBacklog, again: Position) -> None:
-        self._kinesis = mapping.kinesis
-        self._place = {"ConsumerARN": mapping.identity.consumer_arn, "ShardId": shard.shard_id}
-        self.shard = shard
-        self._next = again
-        self._subscribed_s = float("-inf")
-        self.positioned = asyncio.Event()
-
-    async def read(self, start: Position) -> None:
-        """Until the end of the shard, through as many subscriptions as it takes."""
-        await self._drain(await self._subscribe(start))
-        while not self.shard.closed:
-            await self._drain(await self._subscribe(self._next))
-
-    async def _drain(self, events: AsyncGenerator[dict[str, Any], None]) -> None:
-        """Takes the events of one subscription until it ends or breaks. Raises ``ServiceError``
-        for what a next one would not mend."""
-        clock = asyncio.get_running_loop().time
-        self.positioned.set()
-        async with aclosing(events):
-            while True:
-                try:
-                    async with asyncio.timeout(SILENCE_S):
-                        event = await anext(events)
-                except StopAsyncIteration:
-                    return
-                except (ConnectionError, TimeoutError) as broken:
-                    log.debug("a subscription failed: %r", broken)
-                    return
-                except ServiceError as error:
-                    _raise_unless_passing(error)
-                    return
-                await self.shard.wait_room()
-                self.shard.add(event["Records"], clock())
-                continuation = event.get("ContinuationSequenceNumber")
-                if continuation is None:  # the last event of a closed shard
-                    self.shard.close()
-                else:
-                    self._next = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": continuation}
-
-    async def _subscribe(self, position: Position) -> AsyncGenerator[dict[str, Any], None]:
-        clock = asyncio.get_running_loop().time
-        while True:
-            await asyncio.sleep(max(0.0, self._subscribed_s + BETWEEN_SUBSCRIPTIONS_S - clock()))
-            request = self._place | {"StartingPosition": dict(position)}
-            try:
-                events = self._kinesis.subscribe(request)
-            except ServiceError as error:
-                _raise_unless_passing(error)
-                await asyncio.sleep(REFUSED_PAUSE_S)
-                continue
-            self._subscribed_s = clock()
-            return events
-
-
-def _raise_unless_passing(error: ServiceError) -> None:
-    if error.code not in PASSING | {"ResourceInUseException"}:
-        raise error
 
 
 # --- from the reader to the function ----------------------------------------------------------

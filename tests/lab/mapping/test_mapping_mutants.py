@@ -92,7 +92,7 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
         ("resharding", "the_child_of_a_merge_waits_for_both_parents"),
     ),
     "a next subscription starts where the first one did": (
-        "mapping",
+        "readers",
         'self._next = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": continuation}',
         "pass",
         ("sources", "an_efo_mapping_subscribes_again_after_five_minutes_and_loses_nothing"),
