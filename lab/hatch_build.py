@@ -11,7 +11,10 @@ APP = ("app.py", "cdk.json", "stacks", "functions", "layers/dependencies")
 
 
 class OneVersion(MetadataHookInterface):
-    """Both packages have one version, ``shardlane.__version__``."""
+    """Both packages have one version, ``shardlane.__version__``.
+
+    Hatch does not call this hook in a source distribution, whose PKG-INFO has both values.
+    """
 
     def update(self, metadata: dict[str, Any]) -> None:
         package = Path(self.root).parent / "layers/shardlane/python/shardlane/__init__.py"
@@ -21,10 +24,13 @@ class OneVersion(MetadataHookInterface):
 
 
 class BundledApp(BuildHookInterface):
-    """Adds the measurement app to the wheel. An editable installation uses the clone instead."""
+    """Adds the measurement app, unless a source distribution already contains it.
+
+    An editable installation uses the clone instead.
+    """
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        if version != "editable":
+        if version != "editable" and not Path(self.root, "shardlane_lab/_app").is_dir():
             for name in APP:
                 source = Path(self.root).parent / name
                 build_data["force_include"][str(source)] = f"shardlane_lab/_app/{name}"

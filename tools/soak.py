@@ -136,6 +136,7 @@ SOAKS = [
         tests(f"{WORKER}/sim/test_order_key_histories.py", ORDER_KEY_SEEDS="{amount}"),
     ),
     Soak("releases", 1, "run", tests("tests/e2e/docs/soak_released_docs.py")),
+    Soak("upgrade", 1, "run", tests("tests/e2e/packaging/soak_upgrade.py")),
     Soak("installation", 1, "run", tests("tests/e2e/packaging/soak_installation.py")),
 ]
 

@@ -1,25 +1,39 @@
-# One tag releases both wheels: `git tag v0.1.0 && git push origin v0.1.0`. PyPI must know this
+# One tag releases both packages: `git tag v0.4.0 && git push origin v0.4.0`. PyPI must know this
 # workflow as a trusted publisher of both projects.
 name: Release
 on:
   push: {tags: ["v*"]}
 permissions: {contents: read}
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
   build:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - run: pip install build
+      - run: pip install build twine
+      - name: Add the URLs of this repository to the metadata
+        run: |
+          url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+          tee -a pyproject.toml lab/pyproject.toml <<END
+
+          [project.urls]
+          Source = "$url"
+          Documentation = "$url/tree/$GITHUB_REF_NAME#documentation"
+          Changelog = "$url/blob/$GITHUB_REF_NAME/CHANGELOG.md"
+          Issues = "$url/issues"
+          END
       - run: python -m build --outdir dist .
-      - run: python -m build --wheel --outdir dist lab
+      - run: python -m build --outdir dist lab
+      - run: twine check --strict dist/*
       - name: The tag is the version
         run: ls dist/shardlane-"${GITHUB_REF_NAME#v}"-*.whl dist/shardlane_lab-"${GITHUB_REF_NAME#v}"-*.whl
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist}
   publish:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-latest
     environment: pypi
     permissions: {id-token: write}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import email
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from shardlane import __version__
 from tools.install import with_pip, with_uv
 
 ROOT = Path(__file__).parents[3]
@@ -39,11 +41,11 @@ def run(*command: str | Path, folder: Path, **more: str) -> str:
 
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    """Both builders make a source distribution first, and build the wheel from that."""
     folder = tmp_path_factory.mktemp("wheels")
-    uv = ("uv", "build", "--quiet", "--wheel", "--out-dir")
-    pip = ("pip", "wheel", "--quiet", "--no-deps", "--wheel-dir")
+    uv = ("uv", "build", "--quiet", "--system-certs", "--out-dir")
+    builder = uv if find_spec("uv") else ("build", "--outdir")
     for source in WHEEL_OF.values():
-        builder = uv if find_spec("uv") else pip
         run(sys.executable, "-m", *builder, folder, source, folder=folder)
     return {name: next(folder.glob(f"{name}-*.whl")) for name in WHEEL_OF}
 
@@ -71,6 +73,18 @@ def test_the_wheels_hold_their_packages_and_nothing_of_the_repository_beside(
         assert name in packages
         assert packages <= {name, "shardlane_cdk", "shardlane_cli"}
         assert not [entry for entry in names_in(wheel) if "__pycache__" in entry]
+
+
+@pytest.mark.parametrize("name", WHEEL_OF)
+def test_metadata_is_complete(name, wheels):
+    info = f"{name}-{__version__}.dist-info"
+    with zipfile.ZipFile(wheels[name]) as archive:
+        metadata = email.message_from_bytes(archive.read(f"{info}/METADATA"))
+        assert archive.read(f"{info}/licenses/LICENSE") == (ROOT / "LICENSE").read_bytes()
+    fields = {"Summary", "Author", "License-Expression", "Classifier", "Requires-Python"}
+    assert fields <= set(metadata)
+    assert metadata.get_payload().startswith(f"# {metadata['Name']}\n")
+    assert name == "shardlane" or f"shardlane=={__version__}" in metadata.get_all("Requires-Dist")
 
 
 def test_the_runtime_wheel_processes_a_batch_with_powertools_alone(
