@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import orjson
+import psutil
 
 from bench.plain_client import Client, framed
 from shardlane_lab.kinesis.limits import Limits
@@ -228,9 +229,9 @@ def pushed(server: int, port: int, records_per_s: float, seconds: float) -> Push
 
 
 def cpu_s(pid: int) -> float:
-    """Processor time of a process so far (Linux: from /proc)."""
-    status = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-    return (int(status[11]) + int(status[12])) / os.sysconf("SC_CLK_TCK")
+    """Return the CPU time that a process has used."""
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system
 
 
 def _subscriptions(port: int) -> list[dict[str, Any]]:

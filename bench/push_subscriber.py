@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
-import select
+import selectors
 import socket
 import sys
 import time
@@ -42,22 +42,22 @@ def subscribed(port: int, request: bytes) -> socket.socket:
 
 def read(sockets: list[socket.socket], deliveries: int) -> list[tuple[float, bytes]]:
     """What came, with the time at which it was read, until that many records are there."""
-    epoll, by_number = select.epoll(), {each.fileno(): each for each in sockets}
+    selector, by_number = selectors.DefaultSelector(), {each.fileno(): each for each in sockets}
     for number in by_number:
-        epoll.register(number, select.EPOLLIN)
+        selector.register(number, selectors.EVENT_READ)
     came: list[tuple[float, bytes]] = []
     seen = 0
     while seen < deliveries:
-        ready = epoll.poll(SILENCE_S)
+        ready = selector.select(SILENCE_S)
         if not ready:
             break
-        for number, _ in ready:
-            data = by_number[number].recv(65536)
+        for key, _ in ready:
+            data = by_number[key.fd].recv(65536)
             came.append((time.time(), data))
             seen += data.count(_RECORD)
             if not data:
-                epoll.unregister(number)
-    epoll.close()
+                selector.unregister(key.fd)
+    selector.close()
     return came
 
 

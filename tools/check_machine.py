@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import platform
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,11 @@ NODE = 20
 
 def problems() -> Iterator[str]:
     """Sentences about what is missing; none if all is there."""
+    if platform.system() == "Windows":
+        yield (
+            "The lab and the test suite require Linux, macOS or WSL. On Windows, install only the"
+            ' library, its command and the pytest fixture: pip install ".[cli,cdk]" ./lab'
+        )
     if sys.version_info < PYTHON:
         found = ".".join(str(part) for part in sys.version_info[:3])
         yield (

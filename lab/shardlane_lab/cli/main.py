@@ -7,6 +7,8 @@ without the seconds that plots and models take to load.
 from __future__ import annotations
 
 import argparse
+import os
+import platform
 import sys
 from collections.abc import Sequence
 from importlib.metadata import version
@@ -47,7 +49,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return exit_status("shardlane-lab", lambda: _execute(given), ShardlaneError)
 
 
+def _starts_services(given: argparse.Namespace) -> bool:
+    if given.command == "run":
+        return bool(given.target != "simulated")
+    return given.command in ("demo", "up", "invoke", "kinesis")
+
+
 def _execute(given: argparse.Namespace) -> int:
+    if platform.system() == "Windows" and _starts_services(given):
+        raise LabError(f"`shardlane-lab {given.command}` requires Linux, macOS or WSL")
+    # Simulations run functions in this process, which shardlane must not take for Lambda's.
+    os.environ.pop("AWS_LAMBDA_RUNTIME_API", None)
     try:
         return int(given.execute(given))
     except ModuleNotFoundError as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -19,20 +18,13 @@ from shardlane_lab.aws.sandbox import InvokeResult
 from shardlane_lab.errors import InvocationRefused
 from shardlane_lab.metric import Datum, dimensions
 from tests.lab.aws.sandbox_handlers import SandboxedHandler
+from tests.lab.cli import lab_command
 
 PID = "import os\ndef handler(event, context):\n    return os.getpid()\n"
 
 
 def gone(pid: int) -> bool:
-    """Whether the process has ended; one that is waited for by nobody counts as ended."""
-    status = Path(f"/proc/{pid}/status")
-    if status.parent.parent.joinpath("self").exists():
-        return not status.exists() or "State:\tZ" in status.read_text(encoding="ascii")
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    return False
+    return not lab_command.running({pid})
 
 
 Invoke = Callable[..., list[InvokeResult]]

@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "-m", "shardlane_lab.cli.main"]
@@ -34,30 +37,14 @@ def started(*arguments: str | Path) -> subprocess.Popen[str]:
 
 
 def descendants(pid: int) -> set[int]:
-    """Every process below ``pid`` (Linux: from /proc)."""
-    parents = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                status = (entry / "stat").read_text(encoding="utf-8", errors="replace")
-            except OSError:  # it ended while we looked
-                continue
-            # The name in parentheses may hold spaces; the parent is the second field after it.
-            parents[int(entry.name)] = int(status.rpartition(")")[2].split()[1])
-    found: set[int] = set()
-    while more := {child for child, parent in parents.items() if parent in found | {pid}} - found:
-        found |= more
-    return found
+    return {child.pid for child in psutil.Process(pid).children(recursive=True)}
 
 
 def running(pids: set[int]) -> set[int]:
     """Those that still run; a zombie, which only waits to be collected, does not."""
     alive = set()
     for pid in pids:
-        try:
-            status = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-        except OSError:
-            continue
-        if status.rpartition(")")[2].split()[0] != "Z":
-            alive.add(pid)
+        with suppress(psutil.NoSuchProcess):
+            if psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+                alive.add(pid)
     return alive

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import boto3
+import psutil
 import pytest
 
 from shardlane_lab.experiment.record import read_run
@@ -84,7 +85,7 @@ def test_a_consumer_that_dies_ends_the_run(
     long_run: tuple[subprocess.Popen[str], set[int]], tmp_path: Path
 ) -> None:
     process, below = long_run
-    (reader,) = (pid for pid in below if b"boto3-get-records" in command_of(pid))
+    (reader,) = (pid for pid in below if "boto3-get-records" in command_of(pid))
     os.kill(reader, signal.SIGKILL)
     _, error = process.communicate(timeout=20)
     assert process.returncode == 2
@@ -92,8 +93,8 @@ def test_a_consumer_that_dies_ends_the_run(
     assert running(below) == set()
 
 
-def command_of(pid: int) -> bytes:
-    return Path(f"/proc/{pid}/cmdline").read_bytes()
+def command_of(pid: int) -> str:
+    return " ".join(psutil.Process(pid).cmdline())
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -54,6 +54,7 @@ def test_variants_run_one_after_the_other_into_one_report(
     assert len(json.loads(capsys.readouterr().out)["runs"]) == 2
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="This system has no /dev/full")
 def test_a_disk_that_fills_up_costs_the_files_and_not_the_tables(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

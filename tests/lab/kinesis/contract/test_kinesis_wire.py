@@ -483,7 +483,7 @@ def test_a_busy_port_is_named(threads: LoopThread, server: Server) -> None:
 
 def test_it_listens_on_one_address_only(server: Server) -> None:
     """Not even on the other loopback addresses."""
-    with pytest.raises(OSError, match=r"refused|assign|unreachable"):
+    with pytest.raises(OSError, match=r"refused|assign|unreachable|timed out"):  # macOS drops it
         socket.create_connection(("127.0.0.2", server.port), timeout=5)
 
 
