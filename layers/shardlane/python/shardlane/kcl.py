@@ -12,10 +12,12 @@ import threading
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
+from json import JSONDecodeError
 from typing import Any
 
 from shardlane.backoff import Backoff
 from shardlane.errors import ParkingError
+from shardlane.kcl_daemon import Daemon
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import key_hash
@@ -80,6 +82,7 @@ class KeyedRecordProcessor:
         self._handler = check_callable("handler", handler)
         self._settings = settings
         self._processor = self._new_processor()
+        self._daemon = Daemon()
         self._shard_id = ""
         self._marker: _CrashMarker | None = None
         self._follows_crash = False
@@ -94,6 +97,7 @@ class KeyedRecordProcessor:
     def initialize(self, initialize_input: Any) -> None:
         """Called by the engine when it has taken the shard's lease."""
         self._shard_id = initialize_input.shard_id
+        self._daemon.attach()
         number = getattr(initialize_input, "sequence_number", None)
         if number and number.isdigit():
             self._settled = (number, getattr(initialize_input, "sub_sequence_number", 0) or 0)
@@ -105,7 +109,10 @@ class KeyedRecordProcessor:
     def process_records(self, process_records_input: Any) -> None:
         """Returns when every record is settled, because the engine never redelivers a batch."""
         entries = [self._entry(each) for each in process_records_input.records]
-        checkpointer = process_records_input.checkpointer
+        with self._daemon.watched():
+            self._process(entries, process_records_input.checkpointer)
+
+    def _process(self, entries: list[RawRecord], checkpointer: Any) -> None:
         if not (entries and self._follows_crash):
             self._settle(entries, checkpointer)
             return
@@ -161,6 +168,7 @@ class KeyedRecordProcessor:
         """
         left, waits = list(range(len(entries))), 0
         while left and not self._gave_up:
+            self._daemon.exit_if_gone()
             first, count = left[0], 1 if waits and not self._needs_successes else len(left)
             failed = self._unsettled(entries, left[:count])
             left = failed + left[count:]
@@ -182,9 +190,7 @@ class KeyedRecordProcessor:
         except Exception:  # An engine skips a batch that raises, which would lose it.
             _log.exception("%s: the batch failed and will be retried", self._shard_id)
             return indexes
-        self._needs_successes = batch.outcome.too_many_fail and any(
-            failure.reason.startswith("Not dropped") for failure in batch.outcome.first_failures
-        )
+        self._needs_successes = batch.outcome.needs_successes
         return [indexes[position] for position in batch.outcome.unsettled_positions]
 
     def _checkpoint(self, checkpointer: Any) -> None:
@@ -197,6 +203,8 @@ class KeyedRecordProcessor:
             self._checkpoint_failed = True
             # ShutdownException means a lost lease. The next checkpoint makes up for other errors.
             self._gave_up |= getattr(error, "value", None) == "ShutdownException"
+            # amazon_kclpy raises these when a pipe to its daemon is closed.
+            self._gave_up |= isinstance(error, BrokenPipeError | JSONDecodeError)
             _log.warning("%s: checkpoint at %s failed: %r", self._shard_id, self._settled[0], error)
 
     def _clear_marker(self) -> None:

@@ -1,0 +1,81 @@
+"""The child's side of the pipes to the Java daemon of ``amazon_kclpy``."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+_STDOUT, _STDERR = 1, 2
+CHECK_INTERVAL_S = 0.1
+
+
+class Daemon:
+    """The daemon that started this process, if there is one. Otherwise no method has an effect."""
+
+    def __init__(self) -> None:
+        self._pipe: int | None = None
+
+    def attach(self) -> None:
+        """Reserve the stdout pipe for the protocol, and send all other output to stderr.
+
+        The daemon reads stdout only while it awaits a response, so a redrive that prints would
+        fill the pipe. Replacing the descriptor also covers existing log handlers and subprocesses.
+        """
+        io_handler = _calling_io_handler()
+        try:
+            if io_handler.output_file.fileno() != _STDOUT:
+                return
+        except (AttributeError, OSError):  # Another engine, or a test's in-memory stream.
+            return
+        io_handler.output_file.flush()
+        self._pipe = os.dup(_STDOUT)
+        io_handler.output_file = os.fdopen(self._pipe, "w", encoding="utf-8", closefd=False)
+        os.dup2(_STDERR, _STDOUT)
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            sys.stdout.reconfigure(line_buffering=True)
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Enclose a batch. Between batches, the message loop notices the daemon's exit itself."""
+        finished = threading.Event()
+
+        def watch() -> None:
+            while not finished.wait(CHECK_INTERVAL_S):
+                self.exit_if_gone()
+
+        if self._pipe is not None:
+            threading.Thread(target=watch, name="shardlane-kcl-daemon", daemon=True).start()
+        try:
+            yield
+        finally:
+            finished.set()
+
+    def exit_if_gone(self) -> None:
+        """End the process if the daemon has exited. Nobody renews the lease any more, so running
+        handlers would soon compete with the shard's next owner."""
+        if self._pipe is None:
+            return
+        try:
+            os.write(self._pipe, b"\n")  # The daemon ignores empty lines.
+        except OSError:
+            with suppress(OSError):
+                os.write(_STDERR, b"shardlane: exiting because the KCL daemon has exited\n")
+            os._exit(1)
+
+
+def _calling_io_handler() -> Any:
+    """Return the ``io_handler`` of the ``KCLProcess`` that is calling, or None. A record processor
+    otherwise receives it only with its first batch, which an idle shard never has."""
+    process_class = getattr(sys.modules.get("amazon_kclpy.kcl"), "KCLProcess", None)
+    frame = inspect.currentframe()
+    while frame is not None and process_class is not None:
+        if isinstance(caller := frame.f_locals.get("self"), process_class):
+            return getattr(caller, "io_handler", None)
+        frame = frame.f_back
+    return None
