@@ -31,12 +31,16 @@ resend(message, entries, lambda entry: Sent(Answer.HANDLED), Journal(path))
 from shardlane_cli.on_failure import resend
 resend(message, entries, lambda entry: "", path)
 """,
+    "7946ff8": """
+from shardlane_cli.on_failure import Journal, resend
+resend(message, entries, lambda entry: "", Journal(path))
+""",
 }
 FUNCTION = f"""
 import json, sys
 from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot
-assert not hasattr(KeyedBatchProcessor, "entrypoint")
+assert "shardlane.batch.state" not in sys.modules
 
 class Context:
     def get_remaining_time_in_millis(self):

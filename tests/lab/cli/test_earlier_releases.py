@@ -15,11 +15,11 @@ from shardlane_lab.metric import statistic_values
 from tests.support.releases import RELEASES, checkout
 
 pytestmark = [
-    pytest.mark.slow("runs the commands of two earlier releases"),
+    pytest.mark.slow("runs the commands of the earlier releases"),
     pytest.mark.filterwarnings("ignore:.* is deprecated; :DeprecationWarning"),
 ]
 
-FIRST, SECOND = RELEASES
+FIRST, SECOND, THIRD = RELEASES
 COMMANDS = {
     "round": "run round-2 --target simulated --seconds 62 --out round",
     "worker": "run library-beside-bare --target simulated --seconds 3 --out worker",
@@ -60,7 +60,8 @@ PROSE = re.compile(
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
     found = {}
-    for release, commands in ((FIRST, FIRST_COMMANDS), (SECOND, COMMANDS)):
+    runs = {name: COMMANDS[name] for name in ("round", "worker")}
+    for release, commands in ((FIRST, FIRST_COMMANDS), (SECOND, COMMANDS), (THIRD, runs)):
         source, folder = checkout(release), tmp_path_factory.mktemp(release)
         (prices,) = source.glob("lab/shardlane_lab/*/list_prices.toml")
         (folder / "prices.toml").write_bytes(prices.read_bytes())

@@ -56,12 +56,13 @@ def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_the_previous_release_runs_beside_this_one(seed, dynamodb):
+@pytest.mark.parametrize("release", ["1c19683", "7946ff8"])
+def test_an_earlier_release_runs_beside_this_one(release, seed, dynamodb):
     weather = (STORM, Weather(throttle=0.01))[seed % 2]
-    world = World(Random(seed), dynamodb, weather, records=10, release="1c19683")
+    world = World(Random(seed), dynamodb, weather, records=10, release=release)
     with played(world) as broken:
         assert broken == []
-    assert world.steps["1c19683"]
+    assert world.steps[release]
 
 
 def test_redrives_that_die_repeat_only_the_records_that_they_had_not_deleted() -> None:

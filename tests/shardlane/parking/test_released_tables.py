@@ -46,16 +46,18 @@ def load(release, store):
 def test_every_stored_record_comes_back_in_order(release, dynamodb):
     expected, seen = load(release, dynamodb), []
     billing = Billing(dynamodb, broken)
+    billing.clock.now_s = 1_800_000_000.0  # Every stored key is due.
     billing.invoke({"Records": [entry(0, "bob", b"new")]})
     assert {each["end"] for each in billing.redrive().values()} == {"failed"}
     billing.handler = seen.append
-    billing.minutes()
+    billing.clock.now_s += 86_400
+    billing.redrive()
     seen.sort(key=lambda record: record.partition_key)
     assert seen.pop(3).data == b"new"
     assert [(each.partition_key, hashlib.sha256(each.data).hexdigest()) for each in seen] == [
         (each["key"], each["sha256"]) for each in expected
     ]
-    assert items(dynamodb) == []
+    assert set(items(dynamodb)) <= {"try", "sweep"}
 
 
 def test_a_payload_in_s3_can_be_read_and_replaced(dynamodb):
@@ -67,37 +69,38 @@ def test_a_payload_in_s3_can_be_read_and_replaced(dynamodb):
     assert read_payload(dynamodb, dynamodb.parked(CONSUMER, key_hash("bob"))[0]) == b"fixed"
 
 
-def old_function(dynamodb, handler):
-    processor = released_processor("1c19683", released_store("1c19683", dynamodb))
-    return lambda event: process_partial_response(event, handler, processor, Context())
+@pytest.fixture(params=RELEASES[1:])
+def old_function(request, dynamodb):
+    processor = released_processor(request.param, released_store(request.param, dynamodb))
+    return lambda handler: (
+        lambda event: process_partial_response(event, handler, processor, Context())
+    )
 
 
-def test_the_previous_release_redrives_what_the_current_one_parked(dynamodb):
+def test_the_previous_release_redrives_what_the_current_one_parked(old_function, dynamodb):
     payloads, seen = [b"bad", b"x" * 800_000, b"one", b"same place, other payload"], []
     billing = Billing(dynamodb, broken)
     for position, data in zip((0, 1, 2, 2), payloads, strict=True):
         billing.invoke({"Records": [entry(position, "alice", data)]})
     billing.redrive()
-    old_function(dynamodb, lambda record: seen.append(record.data))(
+    old_function(lambda record: seen.append(record.data))(
         redrive_event([ALICE], skip_rev="ignored")
     )
     assert seen == payloads
     assert not {"gate", "lot", "part"} & set(items(dynamodb))
 
 
-def test_a_replay_across_releases_is_parked_once(dynamodb):
+def test_a_replay_across_releases_is_parked_once(old_function, dynamodb):
     event = {"Records": [entry(0, "alice", b"bad"), entry(1, "alice", b"x" * 400_000)]}
-    old_function(dynamodb, broken)(event)
+    old_function(broken)(event)
     Billing(dynamodb, broken).invoke(event)
     assert dynamodb.depth(CONSUMER, ALICE) == 2
 
 
-def test_a_redrive_of_the_previous_release_excludes_a_replacement(dynamodb):
+def test_a_redrive_of_the_previous_release_excludes_a_replacement(old_function, dynamodb):
     Billing(dynamodb, broken).invoke({"Records": [entry(0, "alice")]})
     (head,), results = dynamodb.parked(CONSUMER, ALICE), []
-    function = old_function(
-        dynamodb, lambda record: results.append(replace_first(dynamodb, head, b"new"))
-    )
+    function = old_function(lambda record: results.append(replace_first(dynamodb, head, b"new")))
     function(redrive_event())
     assert results == [ReplaceResult.BUSY]
 

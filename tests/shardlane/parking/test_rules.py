@@ -62,7 +62,7 @@ def test_a_batch_finds_its_parked_keys_among_many():
     store, calls = lot_with(0, keys=names(300)), []
     billing = Billing(hooked(store, calls.append))
     billing.invoke(batch(names(150, "healthy")))
-    assert calls == ["keys", "find_keys", "find_keys"]
+    assert calls == ["keys", "keys"]
     billing.invoke(batch(names(300), first=150))
     assert len(billing.handled) == 150
 
@@ -123,7 +123,7 @@ def test_successes_between_attempts_pay_for_parking():
 
 def test_time_never_pays_for_dropping():
     billing = with_policy(lambda lot: FailurePolicy.drop(), broken)
-    assert reported(billing.invoke(batch(names(150)))) == 100
+    assert reported(billing.invoke(batch(names(400)))) == 100
     billing.clock.now_s += 3_600
     assert reported(billing.invoke(batch(names(50), first=100))) == 100
 

@@ -8,6 +8,7 @@ import boto3
 import pytest
 
 from shardlane.consumer import DynamoDBLeaseStore, Subscription
+from tests.support.releases import RELEASES
 
 RELEASED = Path(__file__).parents[3] / "support/released"
 REGION = "us-east-1"
@@ -45,7 +46,7 @@ class StreamAround:
 
 
 @pytest.mark.parametrize("direct", [True, False])
-@pytest.mark.parametrize("release", ["1cff22f", "1c19683"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_each_shard_resumes_after_its_checkpoint(release, direct):
     rows = json.loads((RELEASED / f"stored-{release}.json").read_text())["lease_table"]
     client, table = boto3.client("dynamodb", region_name=REGION), f"leases-{release}-{direct}"
