@@ -17,6 +17,7 @@ from shardlane.dynamodb import Item, typed
 from shardlane.errors import ParkingError, StoreUnavailable, is_transient
 from shardlane.parking.retries import abandonment, raise_if_abandoned
 from shardlane.parking.transactions import TransactionCancelled
+from shardlane.truncation import reject_truncated
 
 MAX_CONNECTIONS = 300
 """Each of a processor's 256 workers can make a request. Connections are opened on demand."""
@@ -127,6 +128,7 @@ class Table:
         with parking_errors(self.where):
             self.client = client or new_client("dynamodb")
         _withhold_abandoned_requests(self.client)
+        reject_truncated(self.client)
 
     def get(self, key: Item) -> Item | None:
         item: Item | None = self._call("get_item", Key=key, ConsistentRead=True).get("Item")
