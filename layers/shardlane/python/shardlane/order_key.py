@@ -1,52 +1,153 @@
-"""Derives a record's order key from its payload, for the ``key=`` setting."""
+"""The rules for order keys that ``key=`` derives from a payload, for every kind of consumer.
+
+A record's key is named ``PARTITION_KEY#VALUE``. Keys that share a name share a lane, which orders
+more than was requested but never less. Earlier records of the key can be parked under a former
+name: the partition key, from before ``key=`` was set, or release 0.3's spelling of a number.
+
+1. A record is parked behind the first of its names that is parked, and its own name is the last
+   (``names_of``, ``blocks``).
+2. A record whose key function failed is parked under ``unkeyed``, once the earlier records that
+   may have the same key are settled.
+3. A record that is not parked under its own name is redriven only after the earlier records that
+   are parked under its other names (``redrive_errors``).
+"""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
+from decimal import Decimal
 from numbers import Number
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from shardlane.errors import BadRecord
+from shardlane.errors import BadRecord, ParkingError
+from shardlane.policy import Park
 from shardlane.record import Record
 
+if TYPE_CHECKING:
+    from shardlane.parking.keys import ParkedKey
+    from shardlane.parking.lot import OpenLot
+
 KeyFunction = Callable[[Record], object]
+Names = tuple[str, ...]
+"""The names under which a record's key can be parked. The last one is its order key."""
 
 MAX_VALUE_LENGTH: Final = 256
 """Longer values are hashed, because the key is stored with every parked record."""
+_MAX_DIGITS: Final = 4_300
+"""Python's limit for converting an integer to text."""
 
 
-def order_key_of(record: Record, key: KeyFunction) -> str:
-    """Return ``PARTITION_KEY#VALUE``, where the value is the result of ``key(record)``.
+class EarlierRecordParked(Park):
+    """A redriven record must wait for another parked key. As a ``Park``, it is never dropped."""
 
-    Different values can have the same text, such as ``1`` and ``"1"``. Their records then share a
-    lane, which orders more than was requested but never less.
+
+def names_of(record: Record, key: KeyFunction) -> Names:
+    """Call the key function and return the record's names.
 
     Raises:
         BadRecord: The value has no stable text form. Errors raised by ``key`` propagate.
     """
-    value = _text_of(key(record))
-    if len(value) > MAX_VALUE_LENGTH or not value.isprintable():
-        value = hashlib.sha256(value.encode("utf-8", "surrogatepass")).hexdigest()
-    return f"{record.partition_key or ''}#{value}"
+    value = key(record)
+    if type(value) in (str, int):
+        return _names(record, str(value))
+    former, own = _text_of(value, _former_spelling), _text_of(value, _spelling)
+    return _names(record, own) if former == own else _names(record, former, own)
+
+
+def order_key_of(record: Record, key: KeyFunction) -> str:
+    """Return ``PARTITION_KEY#VALUE``, where the value is the result of ``key(record)``."""
+    return names_of(record, key)[-1]
+
+
+def unkeyed_names(record: Record) -> Names:
+    """Return the names of a record for which the key function failed."""
+    return _names(record, "?")
 
 
 def unkeyed(record: Record) -> str:
-    """Return the order key of a record for which the key function failed."""
-    return f"{record.partition_key or ''}#?"
+    return unkeyed_names(record)[-1]
 
 
-def _text_of(value: object) -> str:
-    if isinstance(value, float) and value.is_integer():
-        return str(int(value))  # JSON producers write the same id as 7 or 7.0
-    if isinstance(value, str | Number | UUID):
+def blocks(parked: ParkedKey | None, partition_key: str | None) -> bool:
+    """Return whether the parked key that has one of a record's names applies to that record.
+
+    The value 1 of the partition key ``shop`` does not block the partition key ``shop#1``.
+    """
+    return parked is not None and not (parked.derived and parked.key == partition_key)
+
+
+def redrive_errors(lot: OpenLot, claimed: Sequence[tuple[Record, Names]]) -> dict[int, Exception]:
+    """Return, by index, why redriven records must not run yet. Records that are parked under their
+    own name need no request."""
+    others = {
+        index: [name for name in names if name != record.order_key]
+        for index, (record, names) in enumerate(claimed)
+        if record.order_key != names[-1]
+    }
+    try:
+        parked = lot.find(name for names in others.values() for name in names)
+        heads = {
+            name: (int(head.sequence_number), head.sub_sequence_number)
+            for name, key in parked.items()
+            for head in lot.call(lot.store.parked, lot.consumer, key.key_hash, 1)
+        }
+    except ParkingError as error:
+        return dict.fromkeys(others, EarlierRecordParked(f"cannot read the parking lot: {error}"))
+    errors: dict[int, Exception] = {}
+    for index, names in others.items():
+        record = claimed[index][0]
+        place = (int(record.sequence_number), record.sub_sequence_number)
+        for name in names:
+            if heads.get(name, place) < place and blocks(parked[name], record.partition_key):
+                errors[index] = EarlierRecordParked(
+                    f"waits for an earlier record of key sha256:{parked[name].key_hash[:12]}"
+                )
+    return errors
+
+
+def _names(record: Record, *values: str) -> Names:
+    partition_key = record.partition_key
+    names = [f"{partition_key or ''}#{_storable(value)}" for value in values]
+    return tuple(names) if partition_key is None else (partition_key, *names)
+
+
+def _storable(value: str) -> str:
+    if len(value) > MAX_VALUE_LENGTH or not value.isprintable():
+        return hashlib.sha256(value.encode("utf-8", "surrogatepass")).hexdigest()
+    return value
+
+
+def _text_of(value: object, spell: Callable[[Any], str]) -> str:
+    if isinstance(value, str | UUID):
         return str(value)
+    if isinstance(value, Number):
+        return spell(value)
     if isinstance(value, bytes):
         return value.hex()
     if isinstance(value, tuple | list):
-        return "#".join(map(_text_of, value))
+        return "#".join(_text_of(each, spell) for each in value)
     raise BadRecord(
         "the key function must return a string, number, UUID, bytes or a tuple of these, "
         f"got {type(value).__name__}"
     )
+
+
+def _spelling(number: Any) -> str:
+    """Return the same text for equal numbers: that of the integer, or of the nearest float."""
+    if isinstance(number, complex):
+        return str(number + 0) if number.imag else _spelling(number.real)  # -0.0 + 0 is 0.0.
+    if isinstance(number, Decimal) and number and number.adjusted() >= _MAX_DIGITS:
+        return str(math.inf)  # Expanding a payload's 1e999999999 would take hours.
+    try:
+        if number == (whole := int(number)):
+            return str(whole)
+    except (OverflowError, ValueError):  # It is infinite or not a number.
+        pass
+    return str(float(number))
+
+
+def _former_spelling(number: Any) -> str:
+    return str(int(number) if isinstance(number, float) and number.is_integer() else number)

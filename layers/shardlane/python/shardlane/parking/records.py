@@ -104,7 +104,20 @@ class Parked:
 
     def is_replay_of(self, stored: Parked) -> bool:
         """Return whether ``stored``, which occupies this record's place, is the same record."""
-        return stored.delivered_digest in ("", self.delivered_digest)
+        return stored.delivered_digest in ("", self.delivered_digest) and self.shares_stream(stored)
+
+    def shares_stream(self, stored: Parked) -> bool:
+        """Return whether two records with the same position can come from the same stream. Only
+        the arrival time distinguishes a recreated stream, and clients round it differently."""
+        times = (self.arrival_ms, stored.arrival_ms)
+        if all(times) and max(times) - min(times) > 1:
+            return False
+        return not any(map(known_to_differ, self._origin, stored._origin))
+
+    @property
+    def _origin(self) -> list[str]:
+        """The stream's name and, if the consumer knows its ARN, its Region and account."""
+        return [self.stream, *self.source_arn.split(":")[3:5]]
 
     def record(self, payload: bytes) -> Record:
         """Rebuild the record as it was delivered, from the result of the store's ``payload``."""
@@ -128,6 +141,10 @@ class Parked:
             arrival_ms=self.arrival_ms,
             source_arn=self.source_arn,
         ).with_order_key(self.key)
+
+
+def known_to_differ(one: str, other: str) -> bool:
+    return one != other and {one, other}.isdisjoint(("", UNKNOWN))
 
 
 def inline_bytes(records: Iterable[Parked]) -> int:
