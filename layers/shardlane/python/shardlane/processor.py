@@ -14,13 +14,13 @@ from shardlane.batch.bulk import MAX_BULK_SIZE
 from shardlane.batch.entrypoint import Entrypoint, FunctionCall
 from shardlane.batch.event import EventRecords, asks_for_redrive
 from shardlane.batch.executors import MAX_WORKERS
-from shardlane.batch.powertools import PerThread, Processed, per_thread
+from shardlane.batch.powertools import HookLogger, PerThread, Processed, per_thread
 from shardlane.batch.redrives import Redrives
 from shardlane.batch.runner import Runner
 from shardlane.batch.source_event import SourceEvent
 from shardlane.calls import Handler, awaiting_wrapped, is_async
 from shardlane.clock import Clock, SystemClock
-from shardlane.errors import ShardlaneError
+from shardlane.errors import BadEvent, ShardlaneError
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import FailurePolicy, OnFailure, Policies
 from shardlane.record import RawRecord, Record, powertools_classes
@@ -30,7 +30,10 @@ from shardlane.validation import check_integer, check_number, env_flag, invalid
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
+    from shardlane.batch.claim_events import Results
+    from shardlane.batch.redrive_batch import RedriveBatch
     from shardlane.batch.replay import Replay
+    from shardlane.batch.state import Batch
     from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive import Redrive
     from shardlane.record import Model
@@ -132,10 +135,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             clock=clock if clock is not None else SystemClock(),
             draw=draw,
         )
+        self.model: Any = model
+        self.logger: Any = None if logger is None else HookLogger(logger)
         self._log_keys = log_keys
         self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
         self._redrives = Redrives(self._runner, self._failure_logger, lambda: self.metrics)
-        self._entrypoint = Entrypoint(self._runner, self._redrives, self._local)
+        self._entrypoint = Entrypoint(
+            self._runner, self._redrives, self._local, self._failure_logger
+        )
         self.metrics: BatchMetrics | None = None
         """Publishes the metrics of each batch. Set with a parking lot or a latency metric."""
         if (lot := self._runner.policies.lot) is not None:
@@ -149,14 +156,19 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         """Make redrives safe for a Lambda function. Use it as the outermost decorator.
 
         The function never receives a redrive request. When parked records are due, it receives
-        them as ordinary events, possibly several in one invocation. A parked record is deleted only
-        after its handler succeeded and the function returned. Other events pass through unchanged.
+        them as ordinary events, possibly several in one invocation, each with its own request ID.
+        A parked record is deleted only after its handler succeeded and the function returned.
+        Other events pass through unchanged.
+
+        The invocation fails with ``ShardlaneError`` if the function's response would acknowledge
+        records that were not processed, or unsettled records of a batch without any success.
 
         Args:
             function: The Lambda function handler, which passes its records to this processor.
 
         Raises:
-            SettingsError: ``function`` is not a synchronous function.
+            SettingsError: ``function`` is not a synchronous function, or is already the
+                entrypoint of another parking lot.
         """
         return self._entrypoint.wrap(function)
 
@@ -180,9 +192,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             ParkingError: The parking table or its permissions are missing, or a redrive request is
                 invalid or addressed to another consumer.
         """
-        invocation, call = self._local.invocation, self._entrypoint.call.get(None)
+        invocation = self._local.invocation
         if invocation.records is None:
             raise ShardlaneError("there is no batch to process: use process_partial_response")
+        call = self._entrypoint.call_of(invocation.records)
         if call is not None and invocation.lambda_context is None:
             invocation.lambda_context = call.context
         if call is not None and call.replay is not None:
@@ -191,8 +204,12 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             run = self._redrives.open(invocation.records, invocation.lambda_context)
             invocation.outcome = _NO_BATCH
             invocation.batch_response = self._process_claims(run)
+        elif call is not None:
+            self._process_in_call(invocation.records, call)
         else:
-            self._process_batch(invocation.records, call)
+            batch = self._process_batch(invocation.records, None)
+            if invocation.is_settled:
+                self._redrives.drain(batch, invocation.lambda_context, self._process_claims)
         return invocation.results
 
     def async_process(self) -> list[tuple[Any, ...]]:
@@ -223,10 +240,24 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     # --- records from the stream ----------------------------------------------------------------
 
-    def _process_batch(self, entries: list[RawRecord], call: FunctionCall | None) -> None:
+    def _process_in_call(self, entries: list[RawRecord], call: FunctionCall) -> None:
+        """Report the batch to ``entrypoint`` even after an error, which the function may catch."""
         invocation, clock = self._local.invocation, self._runner.clock
-        context, source = invocation.lambda_context, call.source if call else None
-        batch = self._runner.run_batch(entries, invocation.handler, context, source)
+        started_s = clock.monotonic_s()
+        call.processed.append(invocation)
+        try:
+            self._process_batch(entries, call.source)
+        except BadEvent:  # The function may go on to treat these as records of another service.
+            call.processed.remove(invocation)
+            raise
+        finally:
+            call.processing_s += clock.monotonic_s() - started_s
+            call.source.is_partly_processed = True
+
+    def _process_batch(self, entries: list[RawRecord], source: SourceEvent | None) -> Batch:
+        invocation, clock = self._local.invocation, self._runner.clock
+        handler, context = invocation.handler, invocation.lambda_context
+        batch = invocation.batch = self._runner.run_batch(entries, handler, context, source)
         outcome = invocation.outcome = batch.outcome()
         first = outcome.first_unsettled
         failures = [] if first is None else [{"itemIdentifier": first}]
@@ -236,39 +267,47 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
             if batch.latencies_ms:
                 self.metrics.write_latencies(list(batch.latencies_ms.values()), clock.wall_ms())
-        invocation.add(batch, self)
+        invocation.add(batch, outcome, self)
         if self.raise_on_entire_batch_failure and outcome.failed:
             invocation.raise_if_nothing_settled(outcome)
-        if call is None:
-            self._redrives.drain(batch, context, self._process_claims)
-        else:
-            call.batches[batch] = clock.monotonic_s() - batch.deadline.start_s
-            call.source.is_partly_processed = True
+        return batch
 
     # --- records from the parking lot -----------------------------------------------------------
 
     def _process_replay(
         self, entries: list[RawRecord], replay: Replay, source: SourceEvent
     ) -> None:
-        invocation, selected = self._local.invocation, replay.select(EventRecords(entries))
-        records, context = [record for _, record in selected], invocation.lambda_context
-        batch = self._runner.run_redriven(
-            records, invocation.handler, context, replay.may_start, source
-        )
-        invocation.outcome = batch.outcome()._replace(first_unsettled=None)
-        invocation.add(batch, self)
-        replay.add_results([index for index, _ in selected], batch.attempted())
+        selected = replay.select(EventRecords(entries))
+        attempted: Results = {}
+        try:
+            batch = self._process_parked([record for _, record in selected], replay.run, source)
+            attempted = batch.attempted()
+        finally:  # If the function catches an error, the records count as not started.
+            replay.add_results([index for index, _ in selected], attempted, self._runner.policies)
 
     def _process_claims(self, run: Redrive) -> dict[str, Any]:
         """Without ``entrypoint``, commit each claim as soon as its handlers have returned."""
-        invocation = self._local.invocation
+        from shardlane.batch.claim_events import events_of
+
         while claimed := run.claim():
-            batch = self._runner.run_redriven(
-                claimed, invocation.handler, invocation.lambda_context, run.may_start
-            )
-            invocation.add(batch, self)
-            run.commit(batch.attempted())
+            results: Results = {}
+            for indexes in events_of(claimed, results, self._redrives.batch_size, run.may_start):
+                batch = self._process_parked([claimed[index] for index in indexes], run)
+                results |= {indexes[at]: error for at, error in batch.attempted().items()}
+            run.commit(results)
         return run.close()
+
+    def _process_parked(
+        self, records: list[Record], run: Redrive, source: SourceEvent | None = None
+    ) -> RedriveBatch:
+        invocation = self._local.invocation
+        handler, context = invocation.handler, invocation.lambda_context
+        batch = self._runner.run_redriven(records, handler, context, run.may_start, source)
+        outcome = batch.outcome()
+        if source is not None:
+            invocation.outcome = outcome._replace(first_unsettled=None)
+        invocation.add(batch, outcome, self)
+        return batch
 
     # --- required by Powertools' base class -----------------------------------------------------
 

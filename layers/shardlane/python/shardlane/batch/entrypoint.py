@@ -2,81 +2,175 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.event import is_redrive
-from shardlane.batch.powertools import PerThread
-from shardlane.batch.redrives import Redrives
-from shardlane.batch.runner import Runner
 from shardlane.batch.source_event import SourceEvent
-from shardlane.batch.state import Batch
 from shardlane.calls import is_async
+from shardlane.errors import SettingsError
 from shardlane.validation import check_callable, invalid
 
 if TYPE_CHECKING:
+    from shardlane.batch.powertools import PerThread, Processed
+    from shardlane.batch.redrives import Redrives
     from shardlane.batch.replay import Replay
+    from shardlane.batch.runner import Runner
+    from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive import Redrive
+    from shardlane.record import RawRecord
+    from shardlane.telemetry import FailureLogger
+
+_LOT_ATTRIBUTE = "_shardlane_lot"
+"""Names the lot that a decorated function redrives. ``functools.wraps`` passes it outward."""
+_ONE_LOT = (
+    "parking lot %r is never redriven, because the entrypoint of lot %r receives every redrive "
+    "request; use one parking lot for the whole function, or one function for each lot"
+)
 
 
-class FunctionCall(NamedTuple):
+class FunctionCall:
     """What ``entrypoint`` shares with ``process`` while the function runs."""
 
-    source: SourceEvent
-    context: Any
-    replay: Replay | None
-    batches: dict[Batch, float]
-    """Each batch that was processed, with its duration in seconds."""
+    def __init__(
+        self, owner: Entrypoint, event: Any, context: Any, replay: Replay | None = None
+    ) -> None:
+        self.owner = owner
+        self.event = event
+        self.source = SourceEvent(event)
+        self.context = context
+        self.replay = replay
+        self.processed: list[Processed] = []
+        """Each call of ``process`` with records from the stream."""
+        self.processing_s = 0.0
+
+    def run(self, function: Callable[[Any, Any], Any]) -> Any:
+        outer = _calls.get() if self.replay is None else ()
+        token = _calls.set((self, *outer))
+        try:
+            return function(self.event, self.context)
+        finally:
+            _calls.reset(token)
+
+
+_calls: ContextVar[tuple[FunctionCall, ...]] = ContextVar("shardlane.function_calls", default=())
+"""The running calls of decorated functions, innermost first."""
 
 
 class Entrypoint:
-    """Calls the functions of one processor."""
+    """Calls a function with batches from the stream and with parked records.
 
-    def __init__(self, runner: Runner, redrives: Redrives, local: PerThread) -> None:
+    All processors that use this processor's parking lot take part in those calls.
+    """
+
+    def __init__(
+        self, runner: Runner, redrives: Redrives, local: PerThread, logger: FailureLogger
+    ) -> None:
         self._runner = runner
         self._redrives = redrives
         self._local = local
-        self.call: ContextVar[FunctionCall] = ContextVar("shardlane.function_call")
+        self._logger = logger
+        self._lot = runner.policies.lot
+        self._has_warned = False
 
     def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         if is_async(check_callable("entrypoint", function)):
             raise invalid("entrypoint", "a synchronous Lambda function handler", function)
+        inner_lot = getattr(function, "__dict__", {}).get(_LOT_ATTRIBUTE)
+        if inner_lot and self._lot and not self._uses(inner_lot):
+            raise SettingsError(_ONE_LOT % (inner_lot.consumer, self._lot.consumer))
 
         @wraps(function)
         def lambda_handler(event: Any, context: Any = None, *args: Any, **kwargs: Any) -> Any:
-            batches: dict[Batch, float] = {}
-
-            def call(event: Any, replay: Replay | None = None) -> Any:
-                token = self.call.set(FunctionCall(SourceEvent(event), context, replay, batches))
-                try:
-                    return function(event, context, *args, **kwargs)
-                finally:
-                    self.call.reset(token)
+            def bound(event: Any, context: Any) -> Any:
+                return function(event, context, *args, **kwargs)
 
             if is_redrive(event):
-                return self._replay(self._redrives.open(event["Records"], context), call)
-            started_s = self._runner.clock.monotonic_s()
-            response = call(event)
-            own_s = self._runner.clock.monotonic_s() - started_s - sum(batches.values())
-            invocation = self._local.invocation
-            if not invocation.is_overruled_by(response):
-                for batch in batches:
-                    batch.release_holds()
-                    self._redrives.drain(batch, context, lambda run: self._replay(run, call), own_s)
-                self._local.invocation = invocation
-            return response
+                if inner_lot and not self._lot:
+                    return bound(event, context)
+                run = self._redrives.open(event["Records"], context)
+                return self._replay(run, bound, context, is_first_call=True)
+            if _calls.get() and self._is_stacked(event, context):
+                return bound(event, context)
+            return self._deliver(bound, event, context)
 
+        setattr(lambda_handler, _LOT_ATTRIBUTE, self._lot or inner_lot)
         return lambda_handler
 
-    def _replay(self, run: Redrive, call: Callable[[Any, Replay], Any]) -> dict[str, Any]:
+    def call_of(self, entries: Sequence[RawRecord]) -> FunctionCall | None:
+        """Return the running call of a decorated function that passed these entries, if any."""
+        found = None
+        for call in _calls.get():
+            lot = call.owner._lot
+            if call.owner is self or (self._uses(lot) and call.source.has_any(entries)):
+                found = found or call
+            elif lot and self._lot and not (self._uses(lot) or self._has_warned):
+                self._has_warned = True
+                self._logger.warning(
+                    f"In this function, {_ONE_LOT}", self._lot.consumer, lot.consumer
+                )
+        return found
+
+    def _uses(self, lot: ParkingLot | None) -> bool:
+        own = self._lot
+        if lot is None or own is None:
+            return False
+        return (lot.consumer, lot._table or lot._store) == (own.consumer, own._table or own._store)
+
+    def _is_stacked(self, event: Any, context: Any) -> bool:
+        """Whether an outer decorator for the same lot is already in charge of this invocation."""
+        return any(
+            self._uses(call.owner._lot)
+            and (event is call.event or (context is call.context and context is not None))
+            for call in _calls.get()
+        )
+
+    def _deliver(self, function: Callable[[Any, Any], Any], event: Any, context: Any) -> Any:
+        """Call the function with Lambda's event, and act on what its response acknowledges."""
+        call, clock = FunctionCall(self, event, context), self._runner.clock
+        started_s = clock.monotonic_s()
+        response = call.run(function)
+        own_s = clock.monotonic_s() - started_s - call.processing_s
+        batches = [each.batch for each in call.processed if each.batch is not None]
+        is_reported = isinstance(response, dict) and response.get("batchItemFailures")
+        if is_reported or not all(each.is_settled for each in call.processed):
+            from shardlane.batch.acknowledgement import Acknowledgement
+
+            acknowledgement = Acknowledgement(response, call.processed)
+            if call.source.is_from_stream:
+                acknowledgement.check(self._logger)
+            if not acknowledgement.repeated_keys():
+                for batch in batches:
+                    batch.release_holds()
+            return response
+        last = self._local.invocation
+        replay = partial(self._replay, function=function, context=context, is_first_call=False)
+        for batch in batches:
+            batch.release_holds()
+            self._redrives.drain(batch, context, replay, own_s)
+        self._local.invocation = last
+        return response
+
+    def _replay(
+        self,
+        run: Redrive,
+        function: Callable[[Any, Any], Any],
+        context: Any,
+        *,
+        is_first_call: bool,
+    ) -> dict[str, Any]:
         """Send each claim through the decorated function, and commit after it returns."""
-        from shardlane.batch.replay import Delivery
+        from shardlane.batch.contexts import contexts_of
+        from shardlane.batch.replay import ClaimSender
+
+        contexts = contexts_of(context, self._logger, with_original=is_first_call)
 
         def invoke(replay: Replay) -> Any:
-            return call(replay.event(), replay)
+            return FunctionCall(self, replay.event(), next(contexts), replay).run(function)
 
         while claimed := run.claim():
-            run.commit(Delivery(claimed, invoke, self._runner.policies, run.may_start).run())
+            sender = ClaimSender(claimed, invoke, run)
+            run.commit(sender.send_all(self._redrives.batch_size))
         return run.close()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
 from itertools import repeat
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
 from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
@@ -12,6 +13,9 @@ from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingErro
 from shardlane.batch.state import Batch
 from shardlane.outcome import BatchOutcome
 from shardlane.record import RawRecord
+
+if TYPE_CHECKING:
+    from shardlane.batch.hooks import Hooks
 
 
 class Processed:
@@ -21,6 +25,8 @@ class Processed:
         self.records: list[RawRecord] | None = None
         self.handler: Any = None
         self.lambda_context: Any = None
+        self.batch: Batch | None = None
+        """Set for records from the stream."""
         self.outcome: BatchOutcome | None = None
         self.batch_response: Any = {"batchItemFailures": []}
         self.results: list[tuple[Any, ...]] = []
@@ -28,23 +34,34 @@ class Processed:
         self.fail_messages: list[Any] = []
         self.exceptions: list[Any] = []
 
-    def is_overruled_by(self, response: Any) -> bool:
-        """Whether the function reported failures of its own, such as a failed write."""
-        reported = response.get("batchItemFailures") if isinstance(response, dict) else None
-        first = self.outcome and self.outcome.first_unsettled
-        return bool(reported) and reported != [{"itemIdentifier": first}]
+    @property
+    def is_settled(self) -> bool:
+        return self.outcome is not None and not self.outcome.unsettled_positions
 
-    def add(self, batch: Batch, processor: BasePartialBatchProcessor) -> None:
+    @property
+    def errors(self) -> Mapping[int, Exception]:
+        """The last error of each record of ``batch`` that has not succeeded."""
+        return self.batch.errors if self.batch else {}
+
+    def handled_positions(self) -> set[int]:
+        """Return the positions in ``batch`` whose handler succeeded."""
+        if self.batch is None or self.outcome is None:
+            return set()
+        others = (self.errors, self.batch.parked_behind, self.outcome.unsettled_positions)
+        return set(range(self.outcome.received)).difference(*others)
+
+    def add(
+        self, batch: Batch, outcome: BatchOutcome, processor: BasePartialBatchProcessor
+    ) -> None:
         """Add a finished batch, calling the hooks that a subclass of the processor overrides."""
-        entries, has_hooks = batch.records.entries, _has_hooks(type(processor))
+        entries, hooks = batch.records.entries, _hooks_of(processor)
         with batch.lock:
             errors = dict(batch.errors)
-            not_handled = batch.parked_behind.union(batch.schedule.unsettled())
-        if not (errors or not_handled or has_hooks):
+            not_handled = batch.parked_behind.union(outcome.unsettled_positions)
+        if not (errors or not_handled or hooks):
             self.results += zip(repeat("success"), batch.results, entries)
             self.success_messages += entries
             return
-        hooks = processor if has_hooks else None
         for position, entry in enumerate(entries):
             if position in errors:
                 self._add_failure(batch.records.record(position), errors[position], hooks)
@@ -57,20 +74,16 @@ class Processed:
             reason = outcome.first_failures[0].reason
             raise BatchProcessingError(f"No record of the batch was processed: {reason}")
 
-    def _add_success(
-        self, entry: Any, result: Any, hooks: BasePartialBatchProcessor | None
-    ) -> None:
+    def _add_success(self, entry: Any, result: Any, hooks: Hooks | None) -> None:
         count = len(self.success_messages)
-        returned = hooks and hooks.success_handler(entry, result)
+        returned = hooks and hooks.success(entry, result)
         if len(self.success_messages) == count:  # the base class's hook was not called
             self.success_messages.append(entry)
         self.results.append(returned or ("success", result, entry))
 
-    def _add_failure(
-        self, record: Any, error: Exception, hooks: BasePartialBatchProcessor | None
-    ) -> None:
+    def _add_failure(self, record: Any, error: Exception, hooks: Hooks | None) -> None:
         count, info = len(self.fail_messages), (type(error), error, error.__traceback__)
-        returned = hooks and hooks.failure_handler(record, info)
+        returned = hooks and hooks.failure(record, error)
         if len(self.fail_messages) == count:
             self.fail_messages.append(record)
             self.exceptions.append(info)
@@ -92,12 +105,31 @@ def per_thread(name: str) -> Any:
     )
 
 
-def _has_hooks(processor: type[BasePartialBatchProcessor]) -> bool:
+class HookLogger:
+    """The ``logger`` attribute of a processor, which hooks can use as in Powertools."""
+
+    def __init__(self, logger: Any) -> None:
+        self._logger = logger
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_logger"), name)
+
+    def warning(self, msg: Any, *args: Any, **kwargs: Any) -> None:
+        # The base class's hook would log each failure again, without removing payloads from it.
+        if not str(msg).startswith("Record processing exception"):
+            self._logger.warning(msg, *args, **kwargs)
+
+
+def _hooks_of(processor: BasePartialBatchProcessor) -> Hooks | None:
     base = BasePartialBatchProcessor
-    return (
-        processor.success_handler is not base.success_handler
-        or processor.failure_handler is not base.failure_handler
-    )
+    if (
+        getattr(processor.success_handler, "__func__", None) is base.success_handler
+        and getattr(processor.failure_handler, "__func__", None) is base.failure_handler
+    ):
+        return None
+    from shardlane.batch.hooks import Hooks
+
+    return Hooks(processor)
 
 
 def _describe(error: Exception) -> str:

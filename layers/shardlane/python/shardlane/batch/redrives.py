@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.runner import Runner
@@ -10,10 +11,16 @@ from shardlane.batch.state import Batch
 from shardlane.clock import remaining_ms
 from shardlane.errors import ParkingError
 from shardlane.record import RawRecord
+from shardlane.validation import check_integer
 
 if TYPE_CHECKING:
     from shardlane.parking.redrive import Redrive
     from shardlane.telemetry import BatchMetrics, FailureLogger
+
+MAX_BATCH_SIZE = 10_000
+"""The largest ``BatchSize`` of an event source mapping."""
+DEFAULT_BATCH_SIZE = 800
+"""Applies if the mapping's size is unknown. Release 0.3 sent events of up to this size."""
 
 
 class Redrives:
@@ -25,19 +32,21 @@ class Redrives:
         self._runner = runner
         self._logger = logger
         self._metrics = metrics
+        self.batch_size = _batch_size(os.environ) or max(DEFAULT_BATCH_SIZE, runner.bulk_size or 0)
+        """The maximum number of Kinesis records in one event."""
 
     def drain(
         self, batch: Batch, context: Any, redrive: Callable[[Redrive], object], own_s: float = 0.0
     ) -> None:
-        """Redrive busy keys after their batch, so that they drain faster than they fill.
+        """Redrive busy keys after their settled batch, so that they drain faster than they fill.
 
         ``own_s`` is the time that the function takes outside the processor. It must fit into the
         second half of the remaining time, because a timeout would repeat the settled batch.
         """
         quotas = batch.settlement.drain_quotas()
-        if not quotas or batch.schedule.unsettled():
+        if not quotas:
             return
-        if batch.clock.monotonic_s() + 2 * own_s >= batch.deadline.stop_s:
+        if self._runner.clock.monotonic_s() + 2 * own_s >= batch.deadline.stop_s:
             return
         from shardlane.parking.invocation import open_drain
 
@@ -60,3 +69,12 @@ class Redrives:
             "metrics": self._metrics(),
             "logger": self._logger,
         }
+
+
+def _batch_size(environ: Mapping[str, str]) -> int | None:
+    text = environ.get("REDRIVE_BATCH_SIZE", "").strip()
+    if not text:
+        return None
+    return check_integer(
+        "REDRIVE_BATCH_SIZE", int(text) if text.isdecimal() else text, 1, MAX_BATCH_SIZE
+    )

@@ -10,23 +10,24 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from shardlane.batch.claim_events import Results, events_of, is_settled, stream_order
 from shardlane.batch.event import AGGREGATE_BASE64, EventRecords, marker_of
 from shardlane.batch.source_event import SOURCE, data_of, with_kinesis
 from shardlane.parking.hold import FunctionError
-from shardlane.policy import Drop, Policies
+from shardlane.policy import Action, Policies
 from shardlane.record import OURS, Record
 
-Results = dict[int, Exception | None]
-"""The error, or None for a success, by index in the claim. Records not started are absent."""
+if TYPE_CHECKING:
+    from shardlane.parking.redrive import Redrive
 
 
 class Replay:
     """One call of the function with some of the claimed records."""
 
-    def __init__(self, claimed: Mapping[int, Record], may_start: Callable[[], bool]) -> None:
-        self.may_start = may_start
+    def __init__(self, claimed: Mapping[int, Record], run: Redrive) -> None:
+        self.run = run
         self.results: Results = {}
         self.passed: set[int] = set()
         """The claimed records that the function passed on to the processor."""
@@ -36,7 +37,7 @@ class Replay:
         self._claimed = claimed
         self._id = os.urandom(8).hex()
         self._by_number: dict[str, list[int]] = defaultdict(list)
-        for index in sorted(claimed, key=lambda index: _stream_order(claimed[index])):
+        for index in sorted(claimed, key=lambda index: stream_order(claimed[index])):
             self._by_number[claimed[index].sequence_number].append(index)
 
     def event(self) -> dict[str, Any]:
@@ -67,33 +68,53 @@ class Replay:
         ended: set[str] = set()
         for index, claimed in self._claimed.items():
             key = claimed.order_key
-            if not is_settled(self.results, index) and (
-                index in self.results or index in self._skipped or index not in matches
-            ):
+            if self._has_failed(index) or not (index in matches or index in self.results):
                 ended.add(key)
             if key not in ended:
                 selected += [(index, each.with_order_key(key)) for each in matches.get(index, ())]
-            elif index in matches and (
-                index not in self.results or is_settled(self.results, index)
-            ):
+            elif index in matches:
                 self._skip(index)
         return selected
 
-    def add_results(self, indexes: Sequence[int], attempted: Results) -> None:
-        """Combine results by position. A claimed record succeeds only if all its parts do."""
+    def add_results(self, indexes: Sequence[int], attempted: Results, policies: Policies) -> None:
+        """Combine results by position. A claimed record is settled only if all its parts are.
+
+        ``policies`` are those of the processor that called the handler.
+        """
         parts = defaultdict(list)
         for position, index in enumerate(indexes):
             parts[index].append(position)
         for index, positions in parts.items():
-            decisive = next((at for at in positions if not is_settled(attempted, at)), positions[0])
-            if decisive in attempted:
-                self.results[index] = attempted[decisive]
-            else:
+            unsettled = [each for each in positions if not is_settled(attempted, each)]
+            if self._has_failed(index) or (unsettled and unsettled[0] not in attempted):
                 self._skip(index)
+                continue
+            errors = (attempted[each] for each in unsettled or positions)
+            error = next((each for each in errors if each is not None), self.results.get(index))
+            self.results[index] = error
+            if len(unsettled) > 1:
+                self._skip(index)
+            elif error is not None and not _may_drop(policies, error):
+                self._keep(index, "its processor does not drop it")
+
+    def _has_failed(self, index: int) -> bool:
+        return index in self._skipped or (
+            index in self.results and not is_settled(self.results, index)
+        )
 
     def _skip(self, index: int) -> None:
-        self.results.pop(index, None)
+        """Note that work on the record remains, whatever its result has been so far."""
         self._skipped.add(index)
+        if is_settled(self.results, index):
+            del self.results[index]
+        self._keep(index, "a part of it was not processed")
+
+    def _keep(self, index: int, why: str) -> None:
+        """Prevent the redrive from dropping the record for its error."""
+        error, policies = self.results.get(index), self.run.policies
+        if error is not None and _may_drop(policies, error):
+            reason = f"not dropped because {why}: {policies.reason(error)}"
+            self.results[index] = _function_error(reason, error)
 
     def _entry(self, index: int) -> dict[str, Any]:
         record = self._claimed[index]
@@ -123,7 +144,7 @@ class Replay:
         matches = defaultdict(list)
         for index, record in zip(found, records, strict=True):
             if index is None:
-                return {}  # the function rebuilt the entries; ``Delivery`` sends them singly
+                return {}  # the function rebuilt the entries; ``ClaimSender`` sends them singly
             matches[index].append(record)
         return matches
 
@@ -137,32 +158,30 @@ def _part(parked: Record, fresh: Mapping[int, Record]) -> Record:
     return candidate if is_same else parked
 
 
-class Delivery:
+class ClaimSender:
     """Sends one claim to the function, and narrows a failure of the function to one record."""
 
     def __init__(
-        self,
-        claimed: Sequence[Record],
-        invoke: Callable[[Replay], Any],
-        policies: Policies,
-        may_start: Callable[[], bool],
+        self, claimed: Sequence[Record], invoke: Callable[[Replay], Any], run: Redrive
     ) -> None:
         self._claimed = claimed
         self._invoke = invoke
-        self._policies = policies
-        self._may_start = may_start
+        self._run = run
+        self._policies = run.policies
+        self._may_start = run.may_start
         self._results: Results = {}
 
-    def run(self) -> Results:
-        self._send(list(range(len(self._claimed))))
+    def send_all(self, batch_size: int) -> Results:
+        for indexes in events_of(self._claimed, self._results, batch_size, self._may_start):
+            self._send(indexes)
         return self._results
 
     def _send(self, indexes: list[int]) -> None:
-        replay = Replay({index: self._claimed[index] for index in indexes}, self._may_start)
+        replay = Replay({index: self._claimed[index] for index in indexes}, self._run)
         error = self._call_function(replay)
-        # If every handler failed, the function lost nothing and their errors are the real cause.
+        # If no result can delete a record, nothing is lost, and the handlers' errors are the cause.
         only_failures = bool(replay.results) and not any(
-            is_settled(replay.results, index) for index in indexes
+            each is None or _may_drop(self._policies, each) for each in replay.results.values()
         )
         if error is not None and not only_failures:
             self._narrow(indexes, error)
@@ -177,9 +196,7 @@ class Delivery:
         try:
             response = self._invoke(replay)
         except Exception as cause:
-            error = FunctionError(self._policies.reason(cause))
-            error.__cause__ = cause
-            return error
+            return _function_error(self._policies.reason(cause), cause)
         # The processor reports nothing in a redrive, so these failures are the function's own.
         if isinstance(response, Mapping) and response.get("batchItemFailures"):
             return FunctionError("the function reported it in batchItemFailures")
@@ -201,15 +218,17 @@ class Delivery:
         is_outage = isinstance(cause, Exception) and self._policies.is_outage(cause)
         if len(indexes) == 1 or is_outage or not self._may_start():
             if len(indexes) > 1:  # an operator must not take the first record for the cause
-                error = FunctionError(f"in a call with {len(indexes)} records: {error.reason}")
-                error.__cause__ = cause
+                error = _function_error(
+                    f"in a call with {len(indexes)} records: {error.reason}", cause
+                )
             self._results |= {lane[0]: error for lane in lanes}
             return
         middle = sum(map(len, lanes[: len(lanes) // 2])) or len(indexes) // 2
         ordered = [index for lane in lanes for index in lane]
-        self._send(ordered[:middle])
+        first_half = set(ordered[:middle])
+        self._send([index for index in indexes if index in first_half])
         if self._may_start() and (len(lanes) > 1 or is_settled(self._results, ordered[middle - 1])):
-            self._send(ordered[middle:])
+            self._send([index for index in indexes if index not in first_half])
 
     def _lanes(self, indexes: list[int]) -> list[list[int]]:
         lanes = defaultdict(list)
@@ -218,9 +237,11 @@ class Delivery:
         return list(lanes.values())
 
 
-def is_settled(results: Results, index: int) -> bool:
-    return index in results and (results[index] is None or isinstance(results[index], Drop))
+def _may_drop(policies: Policies, error: Exception) -> bool:
+    return policies.judge(error, 1, 0.0, last=True).action is Action.DROP
 
 
-def _stream_order(record: Record) -> tuple[int, int]:
-    return int(record.sequence_number), record.sub_sequence_number
+def _function_error(reason: str, cause: BaseException | None) -> FunctionError:
+    error = FunctionError(reason)
+    error.__cause__ = cause
+    return error

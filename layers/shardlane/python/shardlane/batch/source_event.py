@@ -6,6 +6,7 @@ through ``entrypoint`` runs that code again, so it needs each record in its orig
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
@@ -39,6 +40,18 @@ class SourceEvent:
         self._unpacked: dict[str, EventRecords] = {}
         self.is_partly_processed = False
         """Whether the function has already passed some of the records to the processor."""
+
+    @property
+    def is_from_stream(self) -> bool:
+        """Whether the event is a Kinesis batch, so that the response acknowledges records."""
+        return bool(self._entries)
+
+    def has_any(self, entries: Iterable[Any]) -> bool:
+        """Whether one of the entries has a sequence number of this event."""
+        try:
+            return any(each["kinesis"]["sequenceNumber"] in self._by_number for each in entries)
+        except (KeyError, TypeError):
+            return False
 
     def is_readable(self, record: Record) -> bool:
         """Whether the record's data was valid base64 on delivery."""

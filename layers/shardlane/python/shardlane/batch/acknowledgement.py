@@ -1,0 +1,107 @@
+"""Compares what a function's response acknowledges with what happened to the records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from shardlane.batch.event import EventRecords
+from shardlane.errors import HandlerTimeout, ShardlaneError
+
+if TYPE_CHECKING:
+    from shardlane.batch.powertools import Processed
+    from shardlane.telemetry import FailureLogger
+
+_FIX = (
+    "Return the result of process_partial_response() or processor.response(), "
+    "and enable ReportBatchItemFailures on the event source mapping."
+)
+
+
+class Acknowledgement:
+    """The effect of a response on the batches that the function passed to the processor."""
+
+    def __init__(self, response: Any, processed: Sequence[Processed]) -> None:
+        self._first_repeated = _first_repeated(response)
+        self._processed = processed
+
+    def check(self, logger: FailureLogger) -> None:
+        """Fail the invocation if the response would lose a record that Powertools would not lose.
+
+        Powertools calls the handler for every record, and raises if all of them fail.
+        """
+        failed: list[str] = []
+        for index, each in enumerate(self._processed):
+            if each.is_settled:
+                continue
+            lost = list(self._lost(each, self._processed[index + 1 :]))
+            unfinished = [
+                number
+                for number, error in lost
+                if error is None or isinstance(error, HandlerTimeout)
+            ]
+            if unfinished:
+                raise ShardlaneError(_message("that were not processed", unfinished))
+            numbers = [number for number, _ in lost]
+            if lost and not each.handled_positions():
+                raise ShardlaneError(_message("of a batch in which no record succeeded", numbers))
+            failed += numbers
+        if failed:
+            logger.warning("%s", _message("that failed, so they are not retried", failed))
+
+    def repeated_keys(self) -> set[str]:
+        """Return the keys with a handled record that Lambda will deliver again.
+
+        The function may have failed to write that record. Its response cannot show this, because
+        the processor may have reported the same sequence number.
+        """
+        return {
+            records.keys[position]
+            for each in self._processed
+            if (records := each.batch and each.batch.records) is not None
+            for position in each.handled_positions()
+            if int(records.sequence_numbers[position]) >= self._first_repeated
+        }
+
+    def _lost(
+        self, processed: Processed, later: Sequence[Processed]
+    ) -> Iterator[tuple[str, Exception | None]]:
+        """Yield the sequence number and error of each unsettled record that is acknowledged."""
+        records, outcome = _records_of(processed), processed.outcome
+        unsettled = outcome.unsettled_positions if outcome else range(len(records.keys))
+        numbers = records.sequence_numbers
+        acknowledged = [each for each in unsettled if int(numbers[each]) < self._first_repeated]
+        if not acknowledged:
+            return
+        # If the function itself passed a record to the same handler again, the last result counts.
+        again = [_records_of(each) for each in later if each.handler == processed.handler]
+        retried = {_identity(entry) for each in again for entry in each.entries}
+        for position in acknowledged:
+            if _identity(records.entries[position]) not in retried:
+                yield numbers[position], processed.errors.get(position)
+
+
+def _first_repeated(response: Any) -> float:
+    """Return the lowest sequence number that Lambda delivers again after this response."""
+    failures = response.get("batchItemFailures") if isinstance(response, dict) else None
+    try:
+        return min((int(each["itemIdentifier"]) for each in failures or ()), default=inf)
+    except (KeyError, TypeError, ValueError):
+        return -inf  # Lambda treats a malformed item as a failure of the whole batch.
+
+
+def _records_of(processed: Processed) -> EventRecords:
+    return processed.batch.records if processed.batch else EventRecords(processed.records or ())
+
+
+def _identity(entry: Any) -> tuple[str, str, str]:
+    kinesis = entry["kinesis"]
+    return kinesis["sequenceNumber"], str(entry.get("eventID")), repr(kinesis.get("data"))
+
+
+def _message(which: str, numbers: Sequence[str]) -> str:
+    return (
+        f"The function's response acknowledges records {which} "
+        f"({len(numbers)}, starting at sequence number {min(numbers, key=int)}). {_FIX}"
+    )

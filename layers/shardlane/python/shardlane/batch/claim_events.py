@@ -1,0 +1,94 @@
+"""Divides the records that a redrive has claimed into events that Lambda could have sent."""
+
+from __future__ import annotations
+
+import heapq
+import json
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+
+from shardlane.batch.event import marker_of
+from shardlane.batch.source_event import SOURCE, with_kinesis
+from shardlane.policy import Drop
+from shardlane.record import Record
+
+MAX_EVENT_BYTES = 6_000_000
+"""Lambda's payload limit of 6 MB."""
+_MARKER_BYTES = 128
+"""Room for the fields that a replay adds to each entry."""
+
+Results = dict[int, Exception | None]
+"""The error, or None for a success, by index in the claim. Records not started are absent."""
+_Lane = tuple[tuple[int, int], deque[int]]
+"""The stream position of a key's next record, and the indexes of its remaining records."""
+
+
+def events_of(
+    claimed: Sequence[Record], results: Results, batch_size: int, may_start: Callable[[], bool]
+) -> Iterator[list[int]]:
+    """Yield the indexes of each event's records, in stream order.
+
+    The caller adds to ``results`` before it takes the next event. A key is left out from its first
+    unsettled record on. An event has one source and at most ``batch_size`` Kinesis records, each of
+    which can be an aggregate.
+    """
+    by_key: dict[str, deque[int]] = defaultdict(deque)
+    for index, record in enumerate(claimed):
+        by_key[record.order_key].append(index)
+    heap = sorted((stream_order(claimed[lane[0]]), lane) for lane in by_key.values())
+    ended: set[str] = set()
+    while event := _next_event(claimed, heap, ended, batch_size):
+        yield event
+        if not (heap and may_start()):
+            return
+        ended.update(claimed[index].order_key for index in event if not is_settled(results, index))
+
+
+def _next_event(
+    claimed: Sequence[Record], heap: list[_Lane], ended: set[str], batch_size: int
+) -> list[int]:
+    event: list[int] = []
+    numbers: set[str] = set()
+    other_sources: list[_Lane] = []
+    size_bytes = 0
+    while heap:
+        lane = heap[0][1]
+        record = claimed[lane[0]]
+        if record.order_key in ended:
+            heapq.heappop(heap)
+            continue
+        if event and _source(record) != _source(claimed[event[0]]):
+            other_sources.append(heapq.heappop(heap))
+            continue
+        size_bytes += _entry_bytes(record, is_first_part=record.sequence_number not in numbers)
+        numbers.add(record.sequence_number)
+        if event and (len(numbers) > batch_size or size_bytes > MAX_EVENT_BYTES):
+            break
+        heapq.heappop(heap)
+        event.append(lane.popleft())
+        if lane:
+            heapq.heappush(heap, (stream_order(claimed[lane[0]]), lane))
+    for waiting in other_sources:
+        heapq.heappush(heap, waiting)
+    return event
+
+
+def _source(record: Record) -> object:
+    return record.source_arn or record.to_event().get("eventSourceARN")
+
+
+def _entry_bytes(record: Record, *, is_first_part: bool) -> int:
+    entry = record.to_event()
+    if (original := marker_of(entry).get(SOURCE)) is not None:
+        if not is_first_part:
+            return 0  # The event holds the original record once, instead of its parts.
+        entry = with_kinesis(entry, original)
+    return len(json.dumps(entry)) + _MARKER_BYTES
+
+
+def is_settled(results: Results, index: int) -> bool:
+    return index in results and (results[index] is None or isinstance(results[index], Drop))
+
+
+def stream_order(record: Record) -> tuple[int, int]:
+    return int(record.sequence_number), record.sub_sequence_number

@@ -1,0 +1,49 @@
+"""Gives each call of a function within one invocation its own request ID.
+
+Functions name objects and deduplicate writes by ``aws_request_id``, so two calls that shared an ID
+would overwrite each other's results.
+"""
+
+from __future__ import annotations
+
+import copy
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from shardlane.telemetry import FailureLogger
+
+
+def contexts_of(context: Any, logger: FailureLogger, *, with_original: bool) -> Iterator[Any]:
+    """Yield a context for each call. One without a request ID, such as None, is never copied."""
+    if with_original:
+        yield context
+    while not hasattr(context, "aws_request_id"):
+        yield context
+    while True:
+        ids = {"invocation_id": str(context.aws_request_id), "request_id": str(uuid.uuid4())}
+        message = "Invocation %s calls the function with parked records as request %s"
+        logger.info(message, *ids.values(), extra={"shardlane": ids})
+        yield _with_request_id(context, ids["request_id"])
+
+
+def _with_request_id(context: Any, request_id: str) -> Any:
+    with suppress(Exception):
+        duplicate = copy.copy(context)
+        if duplicate is not context:
+            object.__setattr__(duplicate, "aws_request_id", request_id)  # It may be frozen.
+            return duplicate
+    return _ContextView(context, request_id)
+
+
+class _ContextView:
+    """Stands in for a context that cannot be copied, or whose request ID is read-only."""
+
+    def __init__(self, context: Any, request_id: str) -> None:
+        self._context = context
+        self.aws_request_id = request_id
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_context"), name)

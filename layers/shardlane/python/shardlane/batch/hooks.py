@@ -1,0 +1,46 @@
+"""Calls a subclass's ``success_handler`` and ``failure_handler`` as Powertools does."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
+
+from shardlane.errors import BadRecord
+from shardlane.record import Record, is_of_whole_record
+
+
+class Hooks:
+    """The hooks of one processor."""
+
+    def __init__(self, processor: BasePartialBatchProcessor) -> None:
+        self.success = _by_keyword(processor.success_handler, "result")
+        self._failure = _by_keyword(processor.failure_handler, "exception")
+        self._model: Any = processor.model
+
+    def failure(self, record: Record, error: Exception) -> Any:
+        """Call the hook while ``error`` is the current exception, for ``logger.exception``."""
+        data: Any = record
+        if self._model is not None and is_of_whole_record(self._model):
+            try:
+                data = self._model.model_validate(record.to_event())
+            except Exception:
+                if isinstance(error, BadRecord) and isinstance(error.__cause__, Exception):
+                    error = error.__cause__  # Pydantic's own error
+        traceback, context = error.__traceback__, error.__context__
+        try:
+            raise error
+        except Exception:
+            error.__traceback__, error.__context__ = traceback, context
+            return self._failure(data, (type(error), error, traceback))
+
+
+def _by_keyword(hook: Callable[..., Any], name: str) -> Callable[[Any, Any], Any]:
+    """Pass arguments by Powertools' names, or by position if the hook has other names."""
+    try:
+        inspect.signature(hook).bind(**{"record": None, name: None})
+    except (TypeError, ValueError):
+        return hook
+    return lambda record, value: hook(**{"record": record, name: value})

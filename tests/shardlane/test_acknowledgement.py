@@ -1,0 +1,218 @@
+"""Nothing is acknowledged, released or deleted before the function has finished with it."""
+
+import base64
+import threading
+from contextlib import suppress
+
+import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+from shardlane import BadRecord, Drop, FailurePolicy, KeyedBatchProcessor, Outage, ShardlaneError
+from shardlane.errors import ParkingError
+from tests.support.entries import Context, entry, reported, sequence
+from tests.support.parking_function import Deployment, event_from
+
+OK = {"statusCode": 200}
+
+
+def reporting(identifier):
+    return {"batchItemFailures": [{"itemIdentifier": identifier}]}
+
+
+def invert(record):
+    return 1 / record.json()
+
+
+def respond(response, processor, values, handler=invert):
+    """Invoke a function that ignores the processor's response and its errors."""
+
+    @processor.entrypoint
+    def function(event, context):
+        with suppress(Exception):
+            process_partial_response(event, handler, processor, context)
+        return response
+
+    return function(event_from((f"k{n}", value) for n, value in enumerate(values)), Context())
+
+
+@pytest.mark.parametrize(
+    "response", [OK, None, "done", {"batchItemFailures": []}, reporting(sequence(3))]
+)
+def test_acknowledging_a_record_that_never_started_fails_the_invocation(response):
+    with pytest.raises(ShardlaneError, match=rf"not processed.*{sequence(2)}.*processor.response"):
+        respond(response, KeyedBatchProcessor(), [1, 0, 1, 1])
+
+
+def test_acknowledging_a_batch_that_ran_out_of_time_fails_the_invocation():
+    app = Deployment()
+    with pytest.raises(ShardlaneError, match="not processed"):
+        respond(OK, app.processor, [1] * 40, lambda record: app.clock.sleep_s(1))
+
+
+def test_acknowledging_an_outage_fails_the_invocation_although_a_key_was_parked():
+    def refuse(record):
+        raise ConnectionRefusedError
+
+    with pytest.raises(ShardlaneError, match="acknowledges"):
+        respond(OK, Deployment(policy=FailurePolicy.park).processor, [1] * 100, refuse)
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_acknowledging_a_batch_without_a_success_fails_the_invocation(raises):
+    with pytest.raises(ShardlaneError, match="no record succeeded"):
+        respond(OK, KeyedBatchProcessor(raise_on_entire_batch_failure=raises), [0])
+
+
+def test_catching_the_error_of_a_missing_table_acknowledges_nothing():
+    class MissingTable:
+        def __getattr__(self, name):
+            def request(*args, **kwargs):
+                raise ParkingError("the table does not exist")
+
+            return request
+
+    with pytest.raises(ShardlaneError, match="not processed"):
+        respond(OK, Deployment(MissingTable()).processor, [1])
+
+
+def test_acknowledging_one_failure_among_successes_logs_a_warning(caplog):
+    assert respond(OK, KeyedBatchProcessor(), [1, 0]) is OK
+    assert "acknowledges records that failed" in caplog.text
+
+
+@pytest.mark.parametrize("identifier", [sequence(0), sequence(1), "", None])
+def test_a_response_that_repeats_every_unsettled_record_is_valid(identifier, caplog):
+    assert respond(reporting(identifier), KeyedBatchProcessor(), [1, 0, 1]) == reporting(identifier)
+    assert "acknowledges" not in caplog.text
+
+
+@pytest.mark.parametrize("response", [OK, None, 5, {"batchItemFailures": 5}])
+def test_any_response_is_valid_when_all_records_are_settled(response, caplog):
+    assert respond(response, Deployment().processor, [0, 0]) is response
+    assert "acknowledges" not in caplog.text
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_only_the_same_handler_makes_up_for_an_earlier_call(is_retry):
+    processor, divisors = KeyedBatchProcessor(), [1, 1, 0]
+
+    def flaky(record):
+        return 1 / divisors.pop()
+
+    @processor.entrypoint
+    def function(event, context):
+        process_partial_response(event, flaky, processor, context)
+        return process_partial_response(event, flaky if is_retry else invert, processor, context)
+
+    event = event_from([("a", 1), ("b", 1)])
+    if is_retry:
+        assert reported(function(event, Context())) is None
+    else:
+        with pytest.raises(ShardlaneError, match="not processed"):
+            function(event, Context())
+
+
+def test_the_response_to_another_trigger_is_not_checked():
+    processor = KeyedBatchProcessor()
+
+    @processor.entrypoint
+    def function(event, context):
+        processor([entry(0, data=event["body"].encode())], invert).process()
+        return {"statusCode": 400}
+
+    assert function({"body": "0"}, Context()) == {"statusCode": 400}
+
+
+def test_a_key_stays_held_if_its_handled_record_is_delivered_again():
+    def policy(lot):
+        return {Outage: FailurePolicy.stop(), Exception: FailurePolicy.park(lot, 1)}
+
+    app, last_started = Deployment(policy=policy, workers=2), threading.Event()
+
+    def handler(record):
+        if record.partition_key == "x":
+            last_started.wait(30)
+            raise ConnectionRefusedError
+        if record.sequence_number == sequence(4):
+            last_started.set()
+        invert(record)
+
+    event = event_from([("before", 1), ("before", 0), ("x", 1), ("after", 1), ("after", 0)])
+    assert reported(app.function(handler)(event, Context())) == 2
+    assert app.parked() == {"before": 1, "after": 1}
+    assert "after" in [key.key for key in app.store.keys("orders") if key.holder]
+
+
+def dropping(kind):
+    """A policy that drops ``kind`` and has a parking lot."""
+    return lambda lot: (
+        dict.fromkeys((Exception, EOFError), FailurePolicy.park(lot)) | {kind: FailurePolicy.drop()}
+    )
+
+
+def parked_whole(data, policy=None):
+    old = Deployment()
+    old.function(lambda record: 1 / 0)(event_from([("a", data)]), Context())
+    return Deployment(old.store, policy)
+
+
+def lines(event):
+    return {
+        "Records": [
+            each | {"kinesis": each["kinesis"] | {"data": base64.b64encode(line).decode()}}
+            for each in event["Records"]
+            for line in base64.b64decode(each["kinesis"]["data"]).splitlines()
+        ]
+    }
+
+
+@pytest.mark.parametrize("data", [b"1\n0", b"1\n0\n1"])
+def test_a_record_stays_parked_if_a_later_part_fails(data):
+    app = parked_whole(data)
+    app.redrive(app.function(invert, lines))
+    assert app.records()["a"][0].reason.startswith("ZeroDivisionError")
+
+
+def test_a_record_stays_parked_if_time_runs_out_before_a_later_part():
+    app = parked_whole(b"1\n2")
+    app.redrive(app.function(lambda record: app.clock.sleep_s(20), lines))
+    assert app.parked() == {"a": 1}
+
+
+def test_a_record_is_not_dropped_with_parts_that_never_started():
+    app = parked_whole(b"1\n0\n3", dropping(Exception))
+    app.redrive(app.function(invert, lines))
+    assert "a part of it was not processed" in app.records()["a"][0].reason
+
+
+def test_a_record_is_not_dropped_before_the_functions_second_handler_has_seen_it():
+    app = parked_whole(b"0", dropping(Exception))
+
+    @app.processor.entrypoint
+    def function(event, context):
+        for handler in (invert, str):
+            process_partial_response(event, handler, app.processor, context)
+
+    app.redrive(function)
+    assert app.parked() == {"a": 1}
+
+
+@pytest.mark.parametrize("error", [BadRecord("not JSON"), Drop("test order"), KeyError("id")])
+def test_a_record_is_dropped_only_after_the_function_has_returned(error):
+    app, rejects = parked_whole(b"1", dropping(Exception)), None
+
+    def reject(record):
+        raise error
+
+    @app.processor.entrypoint
+    def function(event, context):
+        process_partial_response(event, reject, app.processor, context)
+        if rejects is None:
+            raise ConnectionError("the table of rejected records is unavailable")
+        rejects.extend(record.data for record in app.processor.fail_messages)
+
+    app.redrive(function)
+    assert app.parked() == {"a": 1}
+    rejects = []
+    app.redrive(function)
+    assert (rejects, app.parked()) == ([b"1"], {})
