@@ -130,7 +130,7 @@ class Database:
     def __init__(self, product: Product, folder: Path, use_sqlalchemy: bool) -> None:
         self.product, self._folder, self._use_sqlalchemy = product, folder, use_sqlalchemy
         with socket.create_server((HOST, 0)) as probe:
-            self._port = probe.getsockname()[1]
+            self.port = probe.getsockname()[1]
         self._connection: Any = None
         self._process: subprocess.Popen[bytes] | None = None
         if USER:
@@ -172,17 +172,15 @@ class Database:
 
     def _connect(self) -> Any:
         if not self._use_sqlalchemy:
-            return self.product.connect(self._port)
+            return self.product.connect(self.port)
         return sqlalchemy.create_engine(
             f"{self.product.dialect}://",
-            creator=lambda: self.product.connect(self._port),
+            creator=lambda: self.product.connect(self.port),
             poolclass=sqlalchemy.NullPool,
         ).connect()
 
     def _spawn(self, command: str) -> subprocess.Popen[bytes]:
-        name, *rest = (
-            each.format(folder=self._folder, port=self._port) for each in command.split()
-        )
+        name, *rest = (each.format(folder=self._folder, port=self.port) for each in command.split())
         with (self._folder / "log").open("ab") as log:
             return subprocess.Popen(
                 [program(name), *rest], cwd=self._folder, user=USER, stdout=log, stderr=log

@@ -140,7 +140,7 @@ def test_a_key_stays_held_if_its_handled_record_is_delivered_again():
     event = event_from([("before", 1), ("before", 0), ("x", 1), ("after", 1), ("after", 0)])
     assert reported(app.function(handler)(event, Context())) == 2
     assert app.parked() == {"before": 1, "after": 1}
-    assert "after" in [key.key for key in app.store.keys("orders") if key.holder]
+    assert [key.key for key in app.store.keys("orders") if key.holder] == ["after"]
 
 
 def dropping(kind):
@@ -216,3 +216,11 @@ def test_a_record_is_dropped_only_after_the_function_has_returned(error):
     rejects = []
     app.redrive(function)
     assert (rejects, app.parked()) == ([b"1"], {})
+
+
+def test_a_retry_that_succeeds_is_logged_and_counted(caplog):
+    app, lines, divisors = Deployment(), [], [1, 1, 0]
+    app.processor.metrics.write_line = lines.append
+    respond(OK, app.processor, [1, 1], lambda record: 1 / divisors.pop())
+    assert "1 of 2 records succeeded on a retry; the first error: ZeroDivisionError" in caplog.text
+    assert '"RecoveredRecords":1' in lines[0]

@@ -23,7 +23,7 @@ from tests.support.parking_function import Deployment
 
 
 class Payload(KinesisDataStreamRecordPayload):
-    partitionKey: str = Field(pattern="[ab]")
+    partitionKey: str = Field(pattern="[ab]")  # noqa: N815
 
 
 class Order(KinesisDataStreamRecord):

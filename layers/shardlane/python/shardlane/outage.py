@@ -72,7 +72,7 @@ def _wrapped(error: Exception) -> Iterator[Exception]:
 def _by_built_in_rules(error: Exception) -> bool | None:
     if isinstance(error, Outage | BadRecord | HandlerTimeout):
         return isinstance(error, Outage)
-    for rule in (_aws, _mysql, _sqlstate, _sqlite, _redis, _http, _connection):
+    for rule in (_aws, _mysql, _sqlstate, _sqlite, _redis, _bulk_items, _http, _connection):
         try:
             verdict = rule(error)
         except Exception:  # An application's exception may use these attributes for anything.
@@ -157,14 +157,31 @@ _TRANSIENT_CLIENT_STATUSES = (408, 425, 429)
 _PERMANENT_SERVER_STATUSES = (501, 505)
 
 
+def _http_status(status: object) -> bool | None:
+    if not (isinstance(status, int) and 400 <= status < 600):
+        return None
+    if status < 500:
+        return status in _TRANSIENT_CLIENT_STATUSES
+    return status not in _PERMANENT_SERVER_STATUSES
+
+
+def _bulk_items(error: Exception) -> bool | None:
+    """Examine the items that OpenSearch or Elasticsearch rejected. One outage decides."""
+    if "BulkIndexError" not in _class_names(error):
+        return None
+    items = [item for by_action in _attribute(error, "errors") for item in by_action.values()]
+    # An item has an exception instead of a status if the whole request failed.
+    return any(
+        _http_status(item.get("status")) or _connection(item.get("exception", error))
+        for item in items
+    )
+
+
 def _http(error: Exception) -> bool | None:
     for holder in (error, _attribute(error, "response")):
         for name in ("status_code", "status", "http_status"):
-            status = _attribute(holder, name)
-            if isinstance(status, int) and 400 <= status < 500:
-                return status in _TRANSIENT_CLIENT_STATUSES
-            if isinstance(status, int) and 500 <= status < 600:
-                return status not in _PERMANENT_SERVER_STATUSES
+            if (verdict := _http_status(_attribute(holder, name))) is not None:
+                return verdict
     if "ResponseError" in _class_names(error) and _is_from(error, "urllib3"):
         return "error responses" in str(error)  # Statuses that the application chose to retry.
     return None

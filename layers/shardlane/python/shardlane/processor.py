@@ -18,13 +18,14 @@ from shardlane.batch.powertools import HookLogger, PerThread, Processed, per_thr
 from shardlane.batch.redrives import Redrives
 from shardlane.batch.runner import Runner
 from shardlane.batch.source_event import SourceEvent
-from shardlane.calls import Handler, awaiting_wrapped, is_async
+from shardlane.calls import Handler, awaiting_wrapped
 from shardlane.clock import Clock, SystemClock
 from shardlane.errors import BadEvent, ShardlaneError
 from shardlane.outcome import BatchOutcome
-from shardlane.policy import FailurePolicy, OnFailure, Policies
+from shardlane.policy import OnFailure
 from shardlane.record import RawRecord, Record, powertools_classes
-from shardlane.telemetry import BatchMetrics, log_outcome
+from shardlane.rules import check_key_function, policies_of
+from shardlane.telemetry import BatchMetrics, log_outcome, log_recovered
 from shardlane.validation import check_integer, check_number, env_flag, invalid
 
 if TYPE_CHECKING:
@@ -120,14 +121,13 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             raise invalid("model", "a Pydantic model class", model)
         if bulk_size is not None:
             check_integer("bulk_size", bulk_size, 1, MAX_BULK_SIZE)
-        if key is not None and (not callable(key) or is_async(key)):
-            raise invalid("key", "a synchronous function that takes a record", key)
+        check_key_function(key)
         if latency_metric is None:
             latency_metric = env_flag(os.environ, "LATENCY_METRIC")
         self._runner = Runner(
             workers=check_integer("workers", workers, 1, MAX_WORKERS),
             margin_ms=None if margin_ms is None else check_number("margin_ms", margin_ms),
-            policies=_policies(on_failure, error_messages),
+            policies=policies_of(on_failure, error_messages),
             bulk_size=bulk_size,
             key=key,
             model=model,
@@ -304,6 +304,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         handler, context = invocation.handler, invocation.lambda_context
         batch = self._runner.run_redriven(records, handler, context, run.may_start, source)
         outcome = batch.outcome()
+        log_recovered(self._failure_logger, outcome)
         if source is not None:
             invocation.outcome = outcome._replace(first_unsettled=None)
         invocation.add(batch, outcome, self)
@@ -326,14 +327,3 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
 _NO_BATCH = BatchOutcome(0, 0, 0, 0, (), 0, 0, (), None, False, None, None, None)
 """The outcome of a redrive request, which contains no records from the stream."""
-
-
-def _policies(on_failure: OnFailure | None, error_messages: bool) -> Policies:
-    on_failure = on_failure if on_failure is not None else FailurePolicy.stop()
-    policies = Policies(on_failure, error_messages=error_messages)
-    if policies.lot is None and "PARKING_TABLE" in os.environ:
-        # Records that an earlier policy parked must not be overtaken.
-        from shardlane.environment import lot_of
-
-        policies.lot = lot_of(os.environ)
-    return policies

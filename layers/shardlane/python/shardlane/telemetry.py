@@ -1,4 +1,4 @@
-"""Reports the outcome of an invocation to CloudWatch, as one log entry and embedded metrics."""
+"""Reports the outcome of an invocation to CloudWatch, as log entries and embedded metrics."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ def log_outcome(logger: FailureLogger, outcome: BatchOutcome, *, log_keys: bool)
     The entry describes the first few failures, and includes their keys only if ``log_keys`` is
     true. ``shardlane stuck`` parses the first line of the warnings.
     """
+    log_recovered(logger, outcome)
     if not (outcome.failed or outcome.unsettled or outcome.blocked is not None):
         return
     counts: dict[str, Any] = {name: getattr(outcome, name) for name in _COUNTS.split()}
@@ -47,6 +48,18 @@ def log_outcome(logger: FailureLogger, outcome: BatchOutcome, *, log_keys: bool)
     else:
         message = "%d of %d records are left for the next invocation: the time ran out"
         logger.info(message, outcome.unsettled, outcome.received, extra={"shardlane": counts})
+
+
+def log_recovered(logger: FailureLogger, outcome: BatchOutcome) -> None:
+    """Warn about retries that succeeded. The failed call may have lost a shared buffer."""
+    if outcome.recovered:
+        logger.warning(
+            "%d of %d records succeeded on a retry; the first error: %s",
+            outcome.recovered,
+            outcome.received,
+            outcome.recovered_reason,
+            extra={"shardlane": {"received": outcome.received, "recovered": outcome.recovered}},
+        )
 
 
 _COUNTS = "received handled failed dropped parked unsettled retries too_many_fail first_unsettled"
@@ -108,7 +121,9 @@ class BatchMetrics:
 
     def tell(self, outcome: BatchOutcome, *, wall_ms: float, now_s: float) -> None:
         """``now_s`` is on a monotonic clock."""
-        eventful = bool(outcome.failed or outcome.retries or outcome.parked or outcome.blocked)
+        eventful = any(
+            (outcome.failed, outcome.retries, outcome.recovered, outcome.parked, outcome.blocked)
+        )
         if not eventful and self._told_s is not None and now_s - self._told_s < IDLE_S:
             return
         self._told_s = now_s
@@ -140,6 +155,8 @@ def _values(outcome: BatchOutcome, wall_ms: float) -> dict[str, float]:
         "ParkedRecords": outcome.parked,
         "DroppedRecords": outcome.dropped,
     }
+    if outcome.recovered:  # CloudWatch charges for a metric only while it has values.
+        values["RecoveredRecords"] = outcome.recovered
     if outcome.parked_keys is not None:
         since_ms = outcome.oldest_parked_ms
         age_s = 0.0 if since_ms is None else max(0.0, wall_ms - since_ms) / 1000

@@ -114,10 +114,7 @@ class Entrypoint:
         return found
 
     def _uses(self, lot: ParkingLot | None) -> bool:
-        own = self._lot
-        if lot is None or own is None:
-            return False
-        return (lot.consumer, lot._table or lot._store) == (own.consumer, own._table or own._store)
+        return lot is not None and self._lot is not None and lot.location == self._lot.location
 
     def _is_stacked(self, event: Any, context: Any) -> bool:
         """Whether an outer decorator for the same lot is already in charge of this invocation."""
@@ -141,9 +138,9 @@ class Entrypoint:
             acknowledgement = Acknowledgement(response, call.processed)
             if call.source.is_from_stream:
                 acknowledgement.check(self._logger)
-            if not acknowledgement.repeated_keys():
-                for batch in batches:
-                    batch.release_holds()
+            repeated = acknowledgement.repeated_keys()
+            for batch in batches:
+                batch.release_holds(keep=repeated)
             return response
         last = self._local.invocation
         replay = partial(self._replay, function=function, context=context, is_first_call=False)
