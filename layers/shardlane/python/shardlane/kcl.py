@@ -18,8 +18,8 @@ from typing import Any
 from shardlane.backoff import Backoff
 from shardlane.errors import ParkingError
 from shardlane.kcl_daemon import Daemon
+from shardlane.parking.events import REDRIVE, redrive_event
 from shardlane.parking.lot import ParkingLot
-from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import key_hash
 from shardlane.processor import KeyedBatchProcessor
 from shardlane.record import OURS, RawRecord, Record
@@ -78,7 +78,8 @@ class KeyedRecordProcessor:
         elif "amazon_kclpy" in sys.modules:
             write_metrics = _write_to_stderr
         self._write_metrics = write_metrics
-        self._source_arn = f"arn:aws:kinesis:::stream/{stream}"
+        self._stream = stream
+        self._source_arn = _arn_of(stream)
         self._handler = check_callable("handler", handler)
         self._settings = settings
         self._processor = self._new_processor()
@@ -147,11 +148,31 @@ class KeyedRecordProcessor:
         """Retries parked records until the lease ends. ``initialize`` runs it on a thread."""
         processor = self._new_processor()  # An event loop serves only one thread.
         while not (_stopping.wait(REDRIVE_S) or self._gave_up):
-            request: Any = redrive_event(source_arn=self._source_arn)["Records"]
             try:
-                processor(request, self._handler).process()
+                self._redrive(processor, self._stream)
             except Exception:
                 _log.exception("%s: the redrive failed; retrying in a minute", self._shard_id)
+
+    def redrive(self, stream: str | None = None) -> dict[str, Any]:
+        """Retries the parked keys that are due, without an engine.
+
+        Args:
+            stream: The stream whose parked records are passed to the handler, for example one that
+                nobody reads any more. The default is this processor's stream.
+
+        Returns:
+            The result for each key hash under ``keys``, and any table error under ``error``.
+        """
+        return self._redrive(self._new_processor(), stream or self._stream)
+
+    def _redrive(self, processor: KeyedBatchProcessor, stream: str) -> dict[str, Any]:
+        # A parked record has the name that is parsed from this ARN.
+        name = Record.from_event(redrive_event(source_arn=_arn_of(stream))["Records"][0]).stream
+        request: Any = redrive_event(source_arn=self._source_arn, stream=name)["Records"]
+        with processor(request, self._handler):
+            processor.process()
+        response: Any = processor.response()
+        return dict(response[OURS][REDRIVE])
 
     def _new_processor(self) -> KeyedBatchProcessor:
         processor = KeyedBatchProcessor(**self._settings)
@@ -252,6 +273,10 @@ class _CrashMarker:
     def clear(self) -> None:
         with suppress(ParkingError):
             self._store.clear_attempts(*self._id)
+
+
+def _arn_of(stream: str) -> str:
+    return f"arn:aws:kinesis:::stream/{stream}"
 
 
 def _write_to_stderr(line: str) -> None:

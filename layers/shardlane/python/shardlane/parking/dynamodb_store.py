@@ -334,6 +334,7 @@ def _key_item(key: ParkedKey) -> Item:
             "n": key.count,
             "since_ms": key.since_ms,
             **hold,
+            **{name: value for name in ("derived", "stream") if (value := getattr(key, name))},
         }
     )
 
@@ -351,6 +352,8 @@ def _key_from(item: Item) -> ParkedKey:
         reason=found["reason"],
         tries=Tries(*(found.get(name, 0) for name in ("tries", "tried_ms", "due_ms"))),
         flowing=found.get("flowing", False),
+        derived=found.get("derived", False),
+        stream=found.get("stream", ""),
     )
 
 

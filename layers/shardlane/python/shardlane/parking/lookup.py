@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from shardlane.parking.keys import ParkedKey
 
 READ_UNIT_BYTES = 4_096
-_ITEM_BYTES = 106
-"""The size of a key's item without its consumer, key, reason and retry schedule."""
+_ITEM_BYTES = 112
+"""The size of a key's item without its consumer, key, reason, stream and retry schedule."""
 _SCHEDULE_BYTES = 45
 _STANDARD_ERRORS = 3
 _PAGE_GROWTH = 6
@@ -77,5 +77,5 @@ def _units_per_key(listed: Collection[ParkedKey]) -> float:
 
 
 def _item_bytes(key: ParkedKey) -> int:
-    text = (key.consumer + key.key + key.reason).encode("utf-8", "surrogatepass")
+    text = (key.consumer + key.key + key.reason + key.stream).encode("utf-8", "surrogatepass")
     return _ITEM_BYTES + len(text) + (_SCHEDULE_BYTES if key.tries.due_ms else 0)

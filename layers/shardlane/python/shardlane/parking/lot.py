@@ -42,6 +42,7 @@ from shardlane.parking.stores import (
     OwnerCheck,
     ParkingStore,
 )
+from shardlane.parking.stream_check import StreamCheck
 from shardlane.record import Record
 from shardlane.validation import check_integer, invalid
 
@@ -163,6 +164,7 @@ class OpenLot:
     """Returns the condition that the caller holds a shard's lease."""
     held: list[ParkedKey] = field(default_factory=list)
     """The keys that ``park_first`` created with a hold."""
+    streams: StreamCheck = field(default_factory=StreamCheck)
 
     def __post_init__(self) -> None:
         self.store = self.lot.open()
@@ -196,6 +198,7 @@ class OpenLot:
                 found.keys.update((key.key, key) for key in self.find_hashes(hashes).values())
                 break
             cursor = self._list(found, limit, cursor)
+        self.streams.remember(found.keys.values())
         return found
 
     def _list(self, found: Lookup, limit: int, after: str) -> str:
@@ -243,6 +246,7 @@ class OpenLot:
     def first_page(self, limit: int = FIRST_PAGE_KEYS) -> Lookup:
         """Read the parked keys, unless there are more than ``limit``."""
         keys = self.call(self.store.keys, self.consumer, limit + 1)
+        self.streams.remember(keys)
         return Lookup({key.key: key for key in keys}, len(keys) > limit)
 
     def find(self, keys: Iterable[str]) -> dict[str, ParkedKey]:
@@ -259,6 +263,7 @@ class OpenLot:
                 read = self.call(self.store.find_keys, self.consumer, unread)
                 found.update((hash_, key) for hash_, key in read.items() if key is not None)
                 unread = [hash_ for hash_ in unread if hash_ not in read]
+        self.streams.remember(found.values())
         return found
 
     def count_keys(self, limit: int) -> int:
@@ -286,12 +291,16 @@ class OpenLot:
             version=1,
             since_ms=parked.parked_ms,
             reason=reason,
+            derived=parked.key.startswith(f"{record.partition_key or ''}#"),
+            stream=parked.stream,
         )
         if hold_ms:
             until_ms = round(key.since_ms + hold_ms + SKEW_MS)
             self.held.append(key := replace(key, holder=new_token(), hold_until_ms=until_ms))
         write = partial(self.store.park_first, key, parked, self.owner_check(parked.shard_id))
         result = self._write(write, parked, First.PARKED)
+        if result is First.PARKED:
+            self.streams.remember([key])
         if result is First.NOT_OWNER:
             raise LostOwnership(_LOST_LEASE)
         if result is First.ALREADY_PARKED and self._unless_replay(parked) is not None:
@@ -361,7 +370,10 @@ class OpenLot:
                         pending.popitem()
                 raise
 
-        result = self._write(write, next(iter(pending.values())), Behind())
+        first = next(iter(pending.values()))
+        result = self._write(write, first, Behind())
+        if result == Behind():
+            self.streams.parked_behind(first)
         if result.not_owner:
             raise LostOwnership(_LOST_LEASE)
         return result
@@ -405,6 +417,7 @@ class OpenLot:
         while (occupant := self.call(self.store.occupant, parked)) is not None:
             if parked.is_replay_of(occupant):
                 return None
+            self.streams.same_position(parked, occupant)
             parked = replace(parked, variant=parked.variant + 1)
         return parked
 

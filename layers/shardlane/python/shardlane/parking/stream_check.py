@@ -1,0 +1,52 @@
+"""Warns when records of two streams meet under one parked key."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterable
+
+from shardlane.parking.keys import ParkedKey
+from shardlane.parking.records import Parked, known_to_differ
+
+_log = logging.getLogger("shardlane")
+
+MAX_REMEMBERED_KEYS = 20_000
+_WARNING = (
+    "Parked key sha256:%s has records of two streams: %s. All of them are kept, but they wait for "
+    "each other and are redriven in the order of their sequence numbers. Give each stream its own "
+    "consumer name, and empty the parking lot before you replace a stream."
+)
+
+
+class StreamCheck:
+    """Uses only items that were read anyway, and warns once per pair of streams. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._streams: dict[str, str] = {}
+        self._reported: set[str] = set()
+
+    def remember(self, keys: Iterable[ParkedKey]) -> None:
+        with self._lock:
+            if len(self._streams) > MAX_REMEMBERED_KEYS:
+                self._streams.clear()
+            self._streams.update((key.key, key.stream) for key in keys)
+
+    def parked_behind(self, record: Parked) -> None:
+        with self._lock:
+            stream = self._streams.get(record.key, "")
+        if known_to_differ(stream, record.stream):
+            self._warn(record, stream)
+
+    def same_position(self, record: Parked, stored: Parked) -> None:
+        if not record.shares_stream(stored):
+            self._warn(record, stored.stream)
+
+    def _warn(self, record: Parked, other: str) -> None:
+        streams = f"{other} and {'another ' if other == record.stream else ''}{record.stream}"
+        with self._lock:
+            if streams in self._reported:
+                return
+            self._reported.add(streams)
+        _log.warning(_WARNING, record.key_hash[:12], streams)
