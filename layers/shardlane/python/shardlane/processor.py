@@ -209,7 +209,8 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         else:
             batch = self._process_batch(invocation.records, None)
             if invocation.is_settled:
-                self._redrives.drain(batch, invocation.lambda_context, self._process_claims)
+                context, started_s = invocation.lambda_context, batch.deadline.start_s
+                self._redrives.drain(batch, context, self._process_claims, started_s)
         return invocation.results
 
     def async_process(self) -> list[tuple[Any, ...]]:
@@ -242,8 +243,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     def _process_in_call(self, entries: list[RawRecord], call: FunctionCall) -> None:
         """Report the batch to ``entrypoint`` even after an error, which the function may catch."""
-        invocation, clock = self._local.invocation, self._runner.clock
-        started_s = clock.monotonic_s()
+        invocation = self._local.invocation
         call.processed.append(invocation)
         try:
             self._process_batch(entries, call.source)
@@ -251,7 +251,6 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             call.processed.remove(invocation)
             raise
         finally:
-            call.processing_s += clock.monotonic_s() - started_s
             call.source.is_partly_processed = True
 
     def _process_batch(self, entries: list[RawRecord], source: SourceEvent | None) -> Batch:

@@ -44,7 +44,6 @@ class FunctionCall:
         self.replay = replay
         self.processed: list[Processed] = []
         """Each call of ``process`` with records from the stream."""
-        self.processing_s = 0.0
 
     def run(self, function: Callable[[Any, Any], Any]) -> Any:
         outer = _calls.get() if self.replay is None else ()
@@ -126,10 +125,8 @@ class Entrypoint:
 
     def _deliver(self, function: Callable[[Any, Any], Any], event: Any, context: Any) -> Any:
         """Call the function with Lambda's event, and act on what its response acknowledges."""
-        call, clock = FunctionCall(self, event, context), self._runner.clock
-        started_s = clock.monotonic_s()
+        call, started_s = FunctionCall(self, event, context), self._runner.clock.monotonic_s()
         response = call.run(function)
-        own_s = clock.monotonic_s() - started_s - call.processing_s
         batches = [each.batch for each in call.processed if each.batch is not None]
         is_reported = isinstance(response, dict) and response.get("batchItemFailures")
         if is_reported or not all(each.is_settled for each in call.processed):
@@ -146,7 +143,7 @@ class Entrypoint:
         replay = partial(self._replay, function=function, context=context, is_first_call=False)
         for batch in batches:
             batch.release_holds()
-            self._redrives.drain(batch, context, replay, own_s)
+            self._redrives.drain(batch, context, replay, started_s, any_stream=True)
         self._local.invocation = last
         return response
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.runner import Runner
 from shardlane.batch.state import Batch
 from shardlane.clock import remaining_ms
-from shardlane.errors import ParkingError
+from shardlane.errors import BadRecord, ParkingError
 from shardlane.record import RawRecord
 from shardlane.validation import check_integer
 
@@ -36,22 +37,30 @@ class Redrives:
         """The maximum number of Kinesis records in one event."""
 
     def drain(
-        self, batch: Batch, context: Any, redrive: Callable[[Redrive], object], own_s: float = 0.0
+        self,
+        batch: Batch,
+        context: Any,
+        redrive: Callable[[Redrive], object],
+        started_s: float,
+        *,
+        any_stream: bool = False,
     ) -> None:
         """Redrive busy keys after their settled batch, so that they drain faster than they fill.
 
-        ``own_s`` is the time that the function takes outside the processor. It must fit into the
-        second half of the remaining time, because a timeout would repeat the settled batch.
+        ``started_s`` is when the invocation began. ``any_stream`` requires ``entrypoint``, which
+        lets the function choose a handler for each stream.
         """
-        quotas = batch.settlement.drain_quotas()
-        if not quotas:
-            return
-        if self._runner.clock.monotonic_s() + 2 * own_s >= batch.deadline.stop_s:
+        if not (quotas := batch.settlement.drain_quotas()):
             return
         from shardlane.parking.invocation import open_drain
 
+        settings = self._settings(context)
+        settings["used_s"] = self._runner.clock.monotonic_s() - started_s
+        if not any_stream:
+            with suppress(BadRecord):
+                settings["stream"] = batch.records.record(0).stream
         try:
-            redrive(open_drain(quotas, self._runner.policies, **self._settings(context)))
+            redrive(open_drain(quotas, self._runner.policies, **settings))
         except ParkingError as error:  # the batch is settled, and must not be delivered again
             self._logger.warning("Could not redrive parked keys after the batch: %s", error)
 
@@ -65,6 +74,7 @@ class Redrives:
             "clock": self._runner.clock,
             "draw": self._runner.draw,
             "workers": self._runner.workers,
+            "bulk_size": self._runner.bulk_size,
             "remaining_ms": lambda: remaining_ms(context),
             "metrics": self._metrics(),
             "logger": self._logger,
