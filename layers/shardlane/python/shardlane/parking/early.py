@@ -56,6 +56,7 @@ class EarlyRetries:
         stream: str | None,
     ) -> None:
         self._lot, self._now_ms, self._recovered = lot, now_ms, recovered
+        self._stream = stream
         self._item = f"{lot.consumer}#early#{stream or ''}"
         self._minute = int(now_ms() // MINUTE_MS)
         self._waiting: defaultdict[str, dict[str, ParkedKey]] = defaultdict(dict)
@@ -71,7 +72,8 @@ class EarlyRetries:
 
     def wants(self, key: ParkedKey) -> bool:
         """Return whether a key that is not due is part of a round. Otherwise it may be probed."""
-        if not key.may_retry_early(self._now_ms()):
+        is_foreign = self._stream is not None and key.stream not in ("", self._stream)
+        if is_foreign or not key.may_retry_early(self._now_ms()):
             return False
         name = key.error_class
         if name in self._recovered and self._is_in_round(key):

@@ -29,8 +29,9 @@ from shardlane.parking.redrive_lot import RedriveLot
 from shardlane.parking.redrive_report import RunReport
 from shardlane.parking.redrive_time import RunTimer
 from shardlane.parking.stores import MOST_BEHIND
-from shardlane.policy import Action, Drop, Policies
+from shardlane.policy import Action, Policies
 from shardlane.record import Record
+from shardlane.rules import DropLimit
 from shardlane.tracebacks import reason_of
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ class Redrive:
         """Whether the next claim starts even if reading it used up the budget."""
         self._is_over = False
         self._credit = Credit(lambda: self._timer.now_ms() / 1000)
+        self._drop_limit = DropLimit(self.policies, self._credit, window_s=math.inf)
 
     def claim(self) -> list[Record]:
         """Return the next records, each key's together and in order; none when the run is over."""
@@ -213,8 +215,11 @@ class Redrive:
                 failure = error
                 break
             settled += 1
-        if settled and results[span.start] is None and not hold.report.handled:
-            self._held.succeeded(hold)
+        if settled and not hold.report.handled:
+            # A handler that now discards such records on purpose is a fix too.
+            first = results[span.start]
+            if first is None or self.policies.is_expected(first):
+                self._held.succeeded(hold)
         if failure is None:
             return _Outcome(settled, None)
         reason, traceback = self.policies.reason(failure), self.policies.traceback(failure)
@@ -232,20 +237,16 @@ class Redrive:
             self._held.pause(hold)
 
     def _drops(self, parked: Parked, error: Exception) -> bool:
-        """Return whether the record's own policy drops it, within the credit of this run."""
+        """Return whether the record's own policy drops it, and the shared limit allows that."""
         if isinstance(error, HandlerTimeout):
             return False  # The record never has a whole invocation to itself.
         verdict = self.policies.judge(error, 1, 0.0, last=True)
         if verdict.action is not Action.DROP:
             return False
-        if isinstance(error, Drop) or self._credit.spend(
-            parked.rev, outage=verdict.outage, reversible=False
-        ):
-            self._report.log.warning(
-                "Redrive dropped %s: %s", parked.sequence_number, verdict.reason
-            )
-            return True
-        return False
+        if self._drop_limit.objection(parked.rev, parked.key, error, batch_keys=0):
+            return False
+        self._report.log.warning("Redrive dropped %s: %s", parked.sequence_number, verdict.reason)
+        return True
 
     @contextmanager
     def _ending_if_unavailable(self) -> Iterator[None]:
