@@ -38,6 +38,11 @@ def elapsed_s(clock: Clock) -> float:
     return clock.monotonic_s() + (clock.skipped_s if isinstance(clock, SystemClock) else 0.0)
 
 
+def epoch_ms(clock: Clock) -> float:
+    """Return the same for state that outlives a process."""
+    return clock.wall_ms() + (clock.skipped_s * 1000 if isinstance(clock, SystemClock) else 0.0)
+
+
 LEAST_MARGIN_MS, MOST_MARGIN_MS = 500.0, 5_000.0
 """The default margin is a tenth of the invocation's time within these: room for a parking write
 and for the runtime to send the answer."""
@@ -54,10 +59,8 @@ class Deadline(NamedTuple):
     answer_s: float
     """By now the invocation answers: what overran may be parked until then."""
 
-    @property
-    def budget_s(self) -> float:
-        """What a handler that starts first may take."""
-        return self.leave_s - self.start_s
+    end_s: float = math.inf
+    """The timeout."""
 
 
 def remaining_ms(context: Any) -> float | None:
@@ -81,4 +84,4 @@ def deadline_of(context: Any, margin_ms: float | None, now_s: float) -> Deadline
         margin_ms = min(MOST_MARGIN_MS, max(LEAST_MARGIN_MS, left_ms / 10))
     margin_ms = min(margin_ms, left_ms / 2)
     end_s, margin_s = now_s + left_ms / 1000, margin_ms / 1000
-    return Deadline(now_s, end_s - margin_s, end_s - margin_s / 2, end_s - margin_s / 4)
+    return Deadline(now_s, end_s - margin_s, end_s - margin_s / 2, end_s - margin_s / 4, end_s)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from shardlane.errors import SettingsError
-from shardlane.outage import Outage
+from shardlane.outage import Outage, OutagePredicate
 from shardlane.policy import FailurePolicy, OnFailure
 from shardlane.validation import check_choice
 
@@ -23,12 +23,15 @@ class _PolicyByClass(dict[type[Exception], FailurePolicy]):
         return self[Exception]
 
 
-def failure_policy(environ: Mapping[str, str]) -> OnFailure:
+def failure_policy(
+    environ: Mapping[str, str], *, is_outage: OutagePredicate | None = None
+) -> OnFailure:
     """Build the failure policy from the variables that the ``KeyedConsumer`` construct sets.
 
     Args:
         environ: The environment. ``FAILURE_POLICY`` must be ``stop``, ``park`` or ``drop``.
             ``park`` also requires ``PARKING_TABLE`` and ``PARKING_CONSUMER``.
+        is_outage: Classifies errors, as in ``FailurePolicy``.
 
     Returns:
         A value for ``on_failure``. For ``park``, it is ``{Exception: FailurePolicy.park(lot)}``.
@@ -45,12 +48,13 @@ def failure_policy(environ: Mapping[str, str]) -> OnFailure:
         raise SettingsError("FAILURE_POLICY is not set; it must be 'stop', 'park' or 'drop'")
     policy = check_choice("FAILURE_POLICY", environ["FAILURE_POLICY"], ("stop", "park", "drop"))
     if policy != "park":
-        return FailurePolicy.stop() if policy == "stop" else FailurePolicy.drop()
+        create = FailurePolicy.stop if policy == "stop" else FailurePolicy.drop
+        return create(is_outage=is_outage)
     lot = lot_of(environ)
     if lot is None:
         missing = [name for name in ("PARKING_TABLE", "PARKING_CONSUMER") if not environ.get(name)]
         raise SettingsError(f"{' and '.join(missing)} must be set when FAILURE_POLICY is 'park'")
-    return _PolicyByClass({Exception: FailurePolicy.park(lot)})
+    return _PolicyByClass({Exception: FailurePolicy.park(lot, is_outage=is_outage)})
 
 
 def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:

@@ -245,6 +245,10 @@ class Policies:
         self.lot = parking[0].lot if parking else None
         self.gives_up = any(each.action in (Action.PARK, Action.DROP) for each in policies)
         """Whether a record may be settled without having been handled."""
+        self.summary = sorted(
+            (kind.__name__, each.action.value) for kind, each in self._by_class.items()
+        )
+        """Equal in every process that has the same policies."""
         limits = [each.max_new_keys for each in parking if each.max_new_keys is not None]
         self.max_new_keys = min(limits, default=None)
         self._predicates = [self._guarded(each.is_outage) for each in policies if each.is_outage]

@@ -95,7 +95,12 @@ class Remedy(Enum):
 
 
 def after_failed_call(
-    policies: Policies, error: Exception, *, blocked_s: float, others_succeed: bool
+    policies: Policies,
+    error: Exception,
+    *,
+    blocked_s: float,
+    others_succeed: bool,
+    stop_blocks_only_key: bool = False,
 ) -> Remedy:
     """Decide about a failed call of several records.
 
@@ -105,12 +110,15 @@ def after_failed_call(
     Args:
         blocked_s: The time since the start of the first failed call with these records.
         others_succeed: Whether another call has succeeded since these records last waited.
+        stop_blocks_only_key: Whether other keys continue past a record that stays unsettled, as in
+            the worker. Finding that record then helps under every policy.
     """
     if isinstance(error, PartialFailure):
         return Remedy.WAIT
     if not policies.is_outage(error):
         return Remedy.SPLIT
-    if blocked_s < PROBE_AFTER_S or policies.of(error).action is Action.STOP:
+    can_pass = stop_blocks_only_key or policies.of(error).action is not Action.STOP
+    if blocked_s < PROBE_AFTER_S or not can_pass:
         return Remedy.WAIT
     return Remedy.SPLIT if others_succeed else Remedy.PROBE
 

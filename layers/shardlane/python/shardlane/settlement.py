@@ -143,12 +143,12 @@ class Settlement:
         self.end_attempt(record)
         return verdict
 
-    def end_attempt(self, record: Record) -> None:
+    def end_attempt(self, record: Record, until_s: float | None = None) -> None:
         """Note that the process survived the attempt."""
         if self._counts_attempts:
             assert self.lot is not None
             with suppress(ParkingError):
-                self.lot.clear_attempts(record)
+                (self.lot if until_s is None else self.lot.until(until_s)).clear_attempts(record)
 
     @property
     def _counts_attempts(self) -> bool:

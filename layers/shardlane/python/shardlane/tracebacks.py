@@ -9,6 +9,7 @@ import linecache
 import re
 import sys
 import threading
+from itertools import takewhile
 from math import inf
 from traceback import walk_stack, walk_tb
 from types import FrameType
@@ -22,6 +23,7 @@ _MAX_MESSAGE_CHARACTERS = 10_000
 _MAX_EXCEPTIONS = 5
 _MAX_VALIDATION_ERRORS = 3
 _MAX_FRAMES = 20
+_SIGNALS = "shardlane.batch.timer"
 _HANDLER_CALLERS = ("shardlane.calls", "shardlane.batch.executors")
 
 # Matched as text, because applications copy these messages into exceptions of their own.
@@ -109,6 +111,16 @@ def stack_of(thread_id: int, coroutine: Any = None) -> str:
             coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
     elif (frame := sys._current_frames().get(thread_id)) is not None:
         frames = list(walk_stack(frame))[::-1]
+    return _handler_stack(frames)
+
+
+def stack_of_error(error: BaseException) -> str:
+    """Return where a call was when ``error`` interrupted it."""
+    return _handler_stack(list(walk_tb(error.__traceback__)))
+
+
+def _handler_stack(frames: list[tuple[FrameType, int]]) -> str:
+    frames = list(takewhile(lambda each: each[0].f_globals.get("__name__") != _SIGNALS, frames))
     callers = (
         index
         for index, (frame, _) in enumerate(frames, 1)

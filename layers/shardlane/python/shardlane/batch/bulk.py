@@ -1,59 +1,96 @@
-"""Decides how many records go into each call of a bulk handler."""
+"""Decides which records share a call of a bulk handler."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
 MAX_BULK_SIZE: Final = 10_000
-ISOLATE_AFTER_S: Final = 15.0
-"""How long an apparent outage can block the same records before they are tried one at a time."""
-_MAX_SUSPECTS: Final = 2 * MAX_BULK_SIZE
 
 
-class Suspects:
-    """Records of failed calls that could not be split, remembered across invocations.
+class Search:
+    """The records of a failed call, as long as no smaller call of them has failed."""
 
-    A call that times out leaves no time for splitting, and an outage is not split. If one record is
-    the cause, repeating the same call would block the shard until Lambda discards the batch.
+    def __init__(self, suspects: Sequence[int], error: Exception | None, *, splits: bool) -> None:
+        self.suspects = suspects
+        self.error = error
+        """None if the call failed in an earlier delivery."""
+        self.splits = splits
+        """False while the records wait for the end of an outage."""
+
+
+class BulkCalls:
+    """Divides a batch into parts. Only records of one part share a call, and at first there is one.
+
+    The batch's lock guards this state.
     """
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        self._now_s = now_s
-        self._alone_from_s: dict[str, float] = {}
-        self._lock = threading.Lock()
-
-    def add(self, sequence_numbers: Sequence[str], after_s: float) -> None:
-        with self._lock:
-            if len(self._alone_from_s) > _MAX_SUSPECTS:
-                self._alone_from_s.clear()
-            from_s = self._now_s() + after_s
-            for number in sequence_numbers:
-                self._alone_from_s[number] = min(from_s, self._alone_from_s.get(number, from_s))
-
-    def __contains__(self, sequence_number: str) -> bool:
-        from_s = self._alone_from_s.get(sequence_number)
-        return from_s is not None and from_s <= self._now_s()
-
-
-class BulkSizes:
-    """The largest call that each record of one batch can be part of."""
-
-    def __init__(self, size: int, sequence_numbers: Sequence[str], suspects: Suspects) -> None:
-        self._numbers = sequence_numbers
-        self._suspects = suspects
-        self._limits = [1 if number in suspects else size for number in sequence_numbers]
+    def __init__(self, size: int, *, unique_keys: bool = False) -> None:
+        self._size = size
+        self.unique_keys = unique_keys
+        self.has_failed = False
+        self.outages: dict[int, tuple[float, int]] = {}
+        """When each record's call first failed with an outage, in epoch milliseconds, and the
+        number of successes before that or before this delivery."""
+        self._parts: dict[int, Sequence[int]] = {}
+        self._searches: dict[int, Search] = {}
 
     def limit(self, position: int) -> int:
-        return self._limits[position]
+        """Return the size of the largest call that the record can be in."""
+        part = self._parts.get(position)
+        return self._size if part is None else min(self._size, len(part))
 
-    def halve(self, group: Sequence[int]) -> None:
-        """Split the records of a failed call into two calls."""
-        half = len(group) // 2
-        for index, position in enumerate(group):
-            self._limits[position] = half if index < half else len(group) - half
+    def can_share(self, position: int, other: int) -> bool:
+        return self._parts.get(position) is self._parts.get(other)
 
-    def isolate(self, group: Sequence[int], after_s: float = 0.0) -> None:
-        """Pass these records one at a time in batches that start ``after_s`` from now or later."""
-        self._suspects.add([self._numbers[position] for position in group], after_s)
+    def separate(self, part: Sequence[int]) -> None:
+        """Pass these records together, and without others."""
+        self._parts.update(dict.fromkeys(part, part))
+
+    def divide(self, cleared: Sequence[int], suspects: Sequence[int], size: int) -> None:
+        """Divide the suspects into parts of ``size``.
+
+        ``cleared`` are earlier records of their aggregate, which every delivery repeats. They join
+        the first part, so that even a delivery with time for one call narrows the search.
+        """
+        self.separate(cleared)
+        for start in range(0, len(suspects), size):
+            part = suspects[start : start + size]
+            self.separate([*cleared, *part] if start == 0 and len(part) > 1 else part)
+
+    def halve(self, group: Sequence[int], error: Exception) -> None:
+        suspects = self.suspects_in(group)
+        self.begin_search(Search(suspects, error, splits=True))
+        self.divide(sorted(set(group).difference(suspects)), suspects, (len(suspects) + 1) // 2)
+
+    def suspects_in(self, group: Sequence[int]) -> Sequence[int]:
+        """Return the records of a failed call that can have caused the failure."""
+        searches = self._searches
+        return [each for each in group if each in searches and searches[each].splits] or group
+
+    def begin_search(self, search: Search) -> None:
+        for position in search.suspects:
+            self.end_search(position)
+        self._searches.update(dict.fromkeys(search.suspects, search))
+
+    def end_search(self, position: int) -> None:
+        """Note that this record explains the failure of the larger call that it was in."""
+        if (search := self._searches.get(position)) is not None:
+            for each in search.suspects:
+                del self._searches[each]
+
+    def search_of(self, position: int) -> Search | None:
+        return self._searches.get(position)
+
+    def open_search(self, is_settled: Callable[[int], bool]) -> Search | None:
+        """Return the unsettled rest of the first search that has any."""
+        first = min((each for each in self._searches if not is_settled(each)), default=None)
+        if first is None:
+            return None
+        search = self._searches[first]
+        suspects = [each for each in search.suspects if not is_settled(each)]
+        return Search(suspects, search.error, splits=search.splits)
+
+    def unexplained_errors(self) -> dict[int, Exception]:
+        """Return, by position, the errors of calls whose smaller calls have not failed."""
+        return {at: each.error for at, each in self._searches.items() if each.error is not None}

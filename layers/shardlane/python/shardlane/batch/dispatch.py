@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from shardlane.batch.failures import Failures
 from shardlane.batch.parking import cannot_park
-from shardlane.batch.state import Batch
-from shardlane.errors import (
-    BadRecord,
-    HandlerTimeout,
-    ParkingError,
-)
+from shardlane.batch.recovery import Recovery
+from shardlane.batch.state import Batch, RunningCall
+from shardlane.errors import BadRecord, HandlerTimeout, ParkingError
+from shardlane.policy import Verdict
 from shardlane.record import Record
+from shardlane.rules import PartialResult, partial_result
+from shardlane.tracebacks import stack_of, stack_of_error
 
-if TYPE_CHECKING:
-    pass
+MAX_NOTED_CALLS = 16
+"""Each noted call costs a delivery, and in an outage every worker has one."""
 
 
 class Dispatcher:
@@ -25,26 +26,32 @@ class Dispatcher:
     for the group of records that begins with it.
     """
 
-    def __init__(self, batch: Batch, failures: Failures | None = None) -> None:
+    def __init__(
+        self, batch: Batch, failures: Failures | None = None, recovery: Recovery | None = None
+    ) -> None:
         self.batch = batch
+        self.fast_call: tuple[int, float] | None = None
+        """The position and start time of the call that the fast path is making."""
         self._failures = failures or Failures(batch)
         self._parking = self._failures.parking
-        self._running: dict[int, float] = {}
-        """The start time of each running call."""
-        self._groups: dict[int, list[int]] = {}
+        self._recovery = recovery
+        self._resumed = recovery if recovery is not None and recovery.is_resumed else None
+        self._suspects = {} if recovery is None else recovery.hangs.known
+        self._running: dict[int, RunningCall] = {}
+        self._thread_id = threading.get_ident()
+        self._has_begun = False
+        self._runs_alone = False
 
     @property
     def is_plain(self) -> bool:
         """Whether every record can go straight to the handler until one fails."""
-        if (
-            self.batch.bulk
-            or self.batch.key_errors
-            or self.batch.counts_attempts
-            or self.batch.latencies_ms is not None
-        ):
+        batch = self.batch
+        if batch.bulk or batch.key_errors or batch.counts_attempts or self._resumed:
             return False
-        parked = self.batch.settlement.parked_keys
-        return not (len(parked) and any(key in parked for key in self.batch.records.keys))
+        if batch.latencies_ms is not None or batch.invocation.is_out_of_time:
+            return False
+        parked = batch.settlement.parked_keys
+        return not (len(parked) and any(key in parked for key in batch.records.keys))
 
     @property
     def settles_overruns(self) -> bool:
@@ -53,32 +60,37 @@ class Dispatcher:
 
     def handled_first(self, count: int, next_started_s: float | None = None) -> None:
         """Record the work of the fast path, including the call that it had to abort."""
-        self.batch.schedule.settle_first(count)
-        if count:
-            self.batch.credit.handled(count)
-        if next_started_s is not None:
-            self.batch.schedule.take()
-            self._running[count] = next_started_s
+        batch = self.batch
+        batch.credit.handled(count)
+        with batch.lock:
+            batch.schedule.settle_first(count)
+            if next_started_s is not None:
+                batch.schedule.take()
+                self._running[count] = RunningCall([count], next_started_s, self._thread_id)
+            self._has_begun, self.fast_call = batch.schedule.begun, None
+
+    # --- before a call --------------------------------------------------------------------------
 
     def take(self) -> int | None:
         """Return the position to start now, if there is one. The caller holds the lock."""
-        if self.batch.closed:
+        batch, schedule = self.batch, self.batch.schedule
+        if batch.closed:
             return None
-        now_s = self.batch.clock.monotonic_s()
-        # An invocation that starts nothing would use up the mapping's retries.
-        if self.batch.schedule.begun and not self.batch.may_start(now_s):
-            self.batch.schedule.stop()
-        self.batch.schedule.wake(now_s)
-        position = (
-            self._failures.take_probe()
-            if self._failures.wants_probe
-            else self.batch.schedule.take()
-        )
+        now_s = batch.clock.monotonic_s()
+        if not batch.may_start(now_s):
+            self._stop_for_time(now_s)
+        schedule.wake(now_s)
+        if self._runs_alone and schedule.running:
+            return None
+        self._runs_alone = False
+        position = self._failures.take_probe(self._suspects) if self._failures.wants_probe else None
+        if position is None and (position := schedule.take()) is not None and self._resumed:
+            self._runs_alone = position in self._suspects and position < self._resumed.horizon
+            position = self._resumed.admit(position)
         if position is not None:
-            self._running[position] = now_s
-            if self.batch.bulk is not None and self._can_join(position):
-                size = self.batch.bulk.limit(position)
-                self._groups[position] = self.batch.schedule.gather(position, size, self._can_join)
+            self._has_begun = True
+            group = [position] if batch.bulk is None else self._gather(position)
+            self._running[position] = RunningCall(group, now_s, self._thread_id)
         return position
 
     @property
@@ -91,102 +103,190 @@ class Dispatcher:
         due_s = self.batch.schedule.next_due_s()
         return None if due_s is None else max(0.0, due_s - self.batch.clock.monotonic_s())
 
+    def needs_store(self, position: int) -> bool:
+        """Whether ``start`` may call the parking store."""
+        batch = self.batch
+        return batch.is_parked(position) or batch.counts_attempts or position in self._suspects
+
     def start(self, position: int) -> bool:
-        """Return whether to call the handler. A record of a parked key is parked instead."""
-        if not (self.batch.is_parked(position) or self.batch.counts_attempts):
+        """Return whether to call the handler. A record of a parked key is parked instead, and one
+        that is known to hang or crash goes to the policy."""
+        batch = self.batch
+        if not self.needs_store(position):
             return True
-        with self.batch.lock:
-            del self._running[position]  # a slow store is not the handler's fault
+        with batch.lock:
+            call = self._running.pop(position)  # a slow store is not the handler's fault
         try:
-            if self.batch.is_parked(position) and self._parking.park_behind_its_key(position):
+            if batch.is_parked(position) and self._parking.park_behind_its_key(position):
                 return False
-            verdict = self._parking.begin_attempt(position) if self.batch.counts_attempts else None
+            verdict = self._verdict_before_call(position)
         except ParkingError as error:
             verdict = cannot_park(error)
-        with self.batch.lock:
-            if self.batch.closed:
+        with batch.lock:
+            if batch.closed:
                 return False
             if verdict is not None:
-                self.batch.carry_out(position, verdict)
+                batch.carry_out(position, verdict)
                 return False
-            self._running[position] = self.batch.clock.monotonic_s()
+            call.started_s = batch.clock.monotonic_s()
+            self._running[position] = call
             return True
 
-    def argument(self, position: int) -> Record | list[Record]:
-        """Return what the handler is called with, or raise the record's own error."""
+    def argument(self, position: int, coroutine: Any = None) -> Record | list[Record]:
+        """Return what the handler is called with, or raise the record's own error. The caller makes
+        that call, within ``coroutine`` if it is async."""
+        call = self._running[position]
+        call.thread_id, call.coroutine = threading.get_ident(), coroutine
         if self.batch.bulk is None:
             return self._checked(position)
-        return [self._checked(each) for each in self._groups.get(position, (position,))]
+        return [self._checked(each) for each in call.group]
 
-    def finish(self, position: int, error: Exception | None, result: Any = None) -> None:
-        """Settle the record after its call, schedule a retry, or leave it unsettled."""
-        with self.batch.lock:
-            if self.batch.closed:
-                return  # it has already been reported as unsettled
-            ran_s = self.batch.clock.monotonic_s() - self._running.pop(position)
-            group = self._groups.pop(position, None) or [position]
-        if self.batch.counts_attempts:
-            self.batch.settlement.end_attempt(self._parking.to_park(position))
-        if error is None:
-            self._succeed(group, result)
-        elif len(group) == 1:
-            self._failures.fail(position, error, ran_s)
-        elif self.batch.policies.is_outage(error):
-            self._failures.fail_group(group, error, ran_s)
-        else:
-            self._failures.split(group, error, ran_s)
-
-    def finish_overrun(self, interruption: BaseException | None = None) -> None:
-        """After ``close``, apply the policy to calls that did not finish in time."""
-        now_s = self.batch.clock.monotonic_s()
-        with self.batch.lock:
-            running = sorted(self._running.items())
-        for position, started_s in running:
-            ran_s = now_s - started_s
-            error = HandlerTimeout(f"the handler was still running after {ran_s:.1f} s")
-            error.__cause__ = interruption  # its traceback shows where the handler hung
-            self._failures.overrun(self._groups.get(position) or [position], error, ran_s)
-
-    def _can_join(self, position: int) -> bool:
-        """Whether the record can share a bulk call with others."""
-        if position in self._failures.probes:
-            return False
-        alone = (
-            self.batch.bulk is None
-            or self.batch.bulk.limit(position) == 1
-            or self.batch.counts_attempts
+    def _stop_for_time(self, now_s: float) -> None:
+        """Start no further record, except for the delivery's first Kinesis record. An invocation
+        that does not finish that one only uses up the mapping's retries."""
+        batch = self.batch
+        if not self._has_begun and (batch.is_first or batch.has_time(now_s)):
+            return
+        needs_margin = self._resumed and self._resumed.is_stalled and not batch.attempts
+        continues = (
+            batch.is_first
+            and not batch.interrupts
+            and (batch.fits(now_s) or needs_margin)
+            and not (batch.bulk and batch.bulk.has_failed)  # The next delivery knows more.
         )
-        return not (alone or position in self.batch.key_errors or self.batch.is_parked(position))
+        batch.stop_for_time(batch.first_end if continues else 0)
+
+    def _gather(self, first: int) -> list[int]:
+        batch, bulk = self.batch, self.batch.bulk
+        assert bulk is not None
+        horizon = self._resumed.horizon if self._resumed else len(batch.results)
+
+        def can_join(position: int) -> bool:
+            return (
+                position < horizon
+                and bulk.can_share(first, position)
+                and position not in batch.key_errors
+                and position not in self._failures.probes
+                and not self.needs_store(position)
+            )
+
+        if not can_join(first):
+            return [first]
+        size = bulk.limit(first)
+        return batch.schedule.gather(first, size, can_join, unique_keys=bulk.unique_keys)
+
+    def _verdict_before_call(self, position: int) -> Verdict | None:
+        verdict = None
+        if self._resumed and position in self._suspects:
+            verdict = self._resumed.hangs.verdict(position)
+        if verdict is None and self.batch.counts_attempts:
+            verdict = self._parking.begin_attempt(position)
+        return verdict
 
     def _checked(self, position: int) -> Record:
-        if position in self.batch.key_errors:
-            raise self.batch.key_errors[position]
-        record = self.batch.records.record(position)
+        batch = self.batch
+        if position in batch.key_errors:
+            raise batch.key_errors[position]
+        record = batch.records.record(position)
         try:
             _ = record.data  # a handler that ignores its data must not settle a corrupt record
         except BadRecord:
             # The function may have replaced the data with its decoded form.
-            if self.batch.source is None or not self.batch.source.is_readable(record):
+            if batch.source is None or not batch.source.is_readable(record):
                 raise
-        if self.batch.latencies_ms is not None:
-            with self.batch.lock, suppress(BadRecord):
-                self.batch.latencies_ms.setdefault(
-                    position, self.batch.clock.wall_ms() - record.arrival_ms
-                )
+        if batch.latencies_ms is not None:
+            with batch.lock, suppress(BadRecord):
+                batch.latencies_ms.setdefault(position, batch.clock.wall_ms() - record.arrival_ms)
         return record
 
+    # --- after a call ---------------------------------------------------------------------------
+
+    def finish(self, position: int, error: Exception | None, result: Any = None) -> None:
+        """Settle the records of a call, schedule a retry, or leave them unsettled."""
+        batch = self.batch
+        with batch.lock:
+            if batch.closed:
+                return  # it has already been reported as unsettled
+            call = self._running.pop(position)
+            group, ran_s = call.group, batch.clock.monotonic_s() - call.started_s
+            batch.note_duration(ran_s)
+            self._suspects.pop(position, None)
+            if batch.bulk is not None and error is not None:
+                batch.bulk.has_failed = True
+        if batch.counts_attempts:
+            self._parking.end_attempt(position)
+        if error is None:
+            self._succeed(group, result)
+        elif batch.bulk and (
+            part := partial_result(error, [batch.records.keys[at] for at in group])
+        ):
+            self._succeed_in_part(group, part, ran_s)
+        elif len(group) == 1:
+            self._failures.fail({position: error}, ran_s)
+        else:
+            self._failures.fail_group(group, error, ran_s)
+
     def _succeed(self, group: list[int], result: Any) -> None:
-        one_each = (
-            self.batch.bulk is not None and isinstance(result, list) and len(result) == len(group)
-        )
-        self.batch.credit.handled(len(group))
+        batch = self.batch
+        one_each = batch.bulk is not None and isinstance(result, list) and len(result) == len(group)
+        batch.credit.handled(len(group))
+        with batch.lock:
+            if batch.closed:
+                return
+            for index, position in enumerate(group):
+                batch.results[position] = result[index] if one_each else result
+                batch.errors.pop(position, None)
+            if len(group) > 1:
+                batch.schedule.settle_behind(group)
+                batch.schedule.disband(group)
+            batch.schedule.settle(group[0])
+
+    def _succeed_in_part(self, group: list[int], part: PartialResult, ran_s: float) -> None:
+        batch, schedule = self.batch, self.batch.schedule
+        handled = [group[index] for index in part.handled]
+        failed = {group[index]: error for index, error in part.failed.items()}
+        batch.credit.handled(len(handled))
+        with batch.lock:
+            if batch.closed:
+                return
+            batch.has_overtaken |= part.has_overtaken
+            for position in handled:
+                batch.errors.pop(position, None)
+            schedule.settle_behind(handled)
+            schedule.disband(group)
+            if group[0] not in failed:
+                schedule.settle(group[0])
+            schedule.take_early(failed.keys() - {group[0]})
+        self._failures.fail(failed, ran_s)
+
+    # --- at the deadline ------------------------------------------------------------------------
+
+    def running_calls(self, limit: int | None = MAX_NOTED_CALLS) -> list[RunningCall]:
+        """Return the oldest calls with their stacks. The caller holds the lock."""
+        calls = sorted(self._running.values(), key=lambda call: call.started_s)[:limit]
+        if (fast := self.fast_call) is not None:
+            calls = [RunningCall([fast[0]], fast[1], self._thread_id)]
+        for call in calls:
+            call.stack = stack_of(call.thread_id, call.coroutine)
+        return calls
+
+    def close(self, interruption: BaseException | None = None) -> None:
+        """Prevent calls that are still running from settling their records."""
         with self.batch.lock:
             if self.batch.closed:
                 return
-            for index, position in enumerate(group):
-                self.batch.results[position] = result[index] if one_each else result
-                self.batch.errors.pop(position, None)
-            if len(group) > 1:
-                self.batch.schedule.settle_behind(group)
-                self.batch.schedule.disband(group)
-            self.batch.schedule.settle(group[0])
+            self.batch.closed = True
+            for call in self.running_calls(limit=None):
+                if interruption is not None:
+                    call.stack = stack_of_error(interruption)
+
+    def finish_overrun(self) -> None:
+        """After ``close``, deal with the calls that were interrupted or abandoned."""
+        with self.batch.lock:
+            calls = [self._running[position] for position in sorted(self._running)]
+        for call in calls:
+            self._overrun(call, call.timeout(self.batch.clock.monotonic_s()))
+
+    def _overrun(self, call: RunningCall, error: HandlerTimeout) -> None:
+        if self._recovery is not None:
+            self._recovery.interrupted(call, error)

@@ -1,6 +1,8 @@
 """Runs the handlers of a batch on the caller's thread, on several threads or on an event loop.
 
 All three do the same with a ``Dispatcher``: take a call, start it, run the handler and finish it.
+In Lambda they wait for every call. Elsewhere, no timeout ends the process, so they interrupt,
+cancel or abandon a call that overruns (``Batch.interrupts``).
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from math import isinf
 from typing import Any, Final, TypeVar
 
 from shardlane.batch.dispatch import Dispatcher
+from shardlane.batch.state import Batch
 from shardlane.batch.timer import HandlerInterrupted, Timer
 from shardlane.calls import Call, current_trace, failure, finished
 from shardlane.errors import BadRecord, ShardlaneError
@@ -41,24 +44,30 @@ def _attempt(dispatcher: Dispatcher, call: Call, position: int) -> tuple[Excepti
 
 
 async def _attempt_async(
-    dispatcher: Dispatcher, call: Call, position: int
+    dispatcher: Dispatcher, call: Call, position: int, coroutine: Any
 ) -> tuple[Exception | None, Any]:
     try:
-        result = await call(dispatcher.argument(position))
+        result = await call(dispatcher.argument(position, coroutine))
         finished(result)
     except BaseException as error:
         return failure(error), None
     return None, result
 
 
+def _seconds_to_wait(batch: Batch) -> float | None:
+    """Return how long running calls are waited for, or None if there is no limit."""
+    if not batch.interrupts or isinf(batch.deadline.leave_s):
+        return None
+    return max(0.0, batch.deadline.leave_s - batch.clock.monotonic_s())
+
+
 # --- on the caller's thread -------------------------------------------------------------------
 
 
 def run_in_turn(dispatcher: Dispatcher, call: Call) -> None:
-    """Call one handler at a time, and interrupt one that overruns if the policy can settle it."""
-    deadline, delay_s = dispatcher.batch.deadline, None
-    if dispatcher.settles_overruns and not isinf(deadline.leave_s):
-        delay_s = deadline.leave_s - dispatcher.batch.clock.monotonic_s()
+    """Call one handler at a time."""
+    deadline = dispatcher.batch.deadline
+    delay_s = _seconds_to_wait(dispatcher.batch) if dispatcher.settles_overruns else None
     with Timer(delay_s, (deadline.answer_s - deadline.leave_s) / 2) as timer:
         try:
             if not (dispatcher.is_plain and _run_to_first_failure(dispatcher, call, timer)):
@@ -68,8 +77,8 @@ def run_in_turn(dispatcher: Dispatcher, call: Call) -> None:
             if timer.interruption is None:
                 raise  # from the timer of a processor whose handler called this one
     if timer.interruption is not None:
-        dispatcher.batch.close()
-        dispatcher.finish_overrun(timer.interruption)
+        dispatcher.close(timer.interruption)
+        dispatcher.finish_overrun()
 
 
 def _run_scheduled(dispatcher: Dispatcher, call: Call, timer: Timer) -> None:
@@ -84,13 +93,17 @@ def _run_scheduled(dispatcher: Dispatcher, call: Call, timer: Timer) -> None:
 
 
 def _next_in_turn(dispatcher: Dispatcher) -> int | None:
-    if dispatcher.batch.continues_during_backoff and (position := dispatcher.take()) is not None:
-        return position
-    due_s = dispatcher.batch.schedule.next_due_s()
-    if due_s is not None:
-        dispatcher.batch.clock.sleep_s(max(0.0, due_s - dispatcher.batch.clock.monotonic_s()))
-        dispatcher.batch.schedule.wake(due_s)
-    return dispatcher.take()
+    batch = dispatcher.batch
+    due_s = None if batch.continues_during_backoff else batch.schedule.next_due_s()
+    while True:
+        if due_s is not None:
+            batch.clock.sleep_s(max(0.0, due_s - batch.clock.monotonic_s()))
+        with batch.lock:
+            if due_s is not None:
+                batch.schedule.wake(due_s)
+            position = dispatcher.take()
+            if position is not None or (due_s := batch.schedule.next_due_s()) is None:
+                return position
 
 
 def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> bool:
@@ -98,23 +111,20 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
 
     Return False if the schedule has to take over.
     """
-    now_s, stop_s, results = (
-        dispatcher.batch.clock.monotonic_s,
-        dispatcher.batch.deadline.stop_s,
-        dispatcher.batch.results,
-    )
-    created, from_event = dispatcher.batch.records.created, Record.from_event
-    for position, entry in enumerate(dispatcher.batch.records.entries):
-        started_s = now_s()
-        if started_s >= stop_s and position:
-            dispatcher.handled_first(position)
-            return True
+    batch = dispatcher.batch
+    now_s, results = batch.clock.monotonic_s, batch.results
+    created, from_event = batch.records.created, Record.from_event
+    started_s, longest_s, last_start_s = now_s(), 0.0, batch.last_start_s
+    for position, entry in enumerate(batch.records.entries):
         record = created[position] if position in created else from_event(entry)
         try:
             _ = record.data
         except BadRecord:
+            last_start_s = started_s
+        if started_s >= last_start_s:
             dispatcher.handled_first(position)
             return False
+        dispatcher.fast_call = position, started_s
         try:
             timer.in_handler = True
             result = call(record)
@@ -132,6 +142,11 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
                 return True
             dispatcher.finish(position, failure(error))
             return False
+        ended_s = now_s()
+        if ended_s - started_s > longest_s:
+            batch.note_duration(longest_s := ended_s - started_s)
+            last_start_s = batch.last_start_s
+        started_s = ended_s
     dispatcher.handled_first(len(results))
     return True
 
@@ -140,10 +155,8 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
 
 
 def run_on_threads(dispatcher: Dispatcher, call: Call, workers: int) -> None:
-    """Up to ``workers`` handlers at once; leaves those behind that overrun.
-
-    Raises what a handler raised that was meant for the process.
-    """
+    """Call up to ``workers`` handlers at once. An exception that one of them raises for the whole
+    process, such as ``KeyboardInterrupt``, is raised again here."""
     threads = _Threads(dispatcher, call)
     threads.run(workers)
     if threads.crash is not None:
@@ -152,42 +165,42 @@ def run_on_threads(dispatcher: Dispatcher, call: Call, workers: int) -> None:
 
 
 class _Threads:
-    """The threads that call handlers, and the caller, who waits for them until it has to leave."""
+    """The threads that call handlers, while the caller waits for them."""
 
     def __init__(self, dispatcher: Dispatcher, call: Call) -> None:
         self._dispatcher = dispatcher
+        self._batch = dispatcher.batch
         self._call = call
         self._continue_trace = current_trace()
-        self._changed = threading.Condition(dispatcher.batch.lock)
+        self._changed = threading.Condition(self._batch.lock)
         """For these threads: a record was finished, so that others may start."""
-        self._over = threading.Condition(dispatcher.batch.lock)
+        self._over = threading.Condition(self._batch.lock)
         """For the caller: a thread has nothing more to do."""
+        self._threads: list[threading.Thread] = []
         self.crash: BaseException | None = None
 
     def run(self, workers: int) -> None:
-        dispatcher = self._dispatcher
-        with dispatcher.batch.lock:
+        dispatcher, batch = self._dispatcher, self._batch
+        with batch.lock:
             first = dispatcher.take()  # here, so that one record starts however late it is
         if first is None:
             return
         try:
-            self._hire(min(workers, len(set(dispatcher.batch.records.keys))), first)
-            with dispatcher.batch.lock:
-                while not dispatcher.finished and (left_s := self._seconds_left()) > 0:
-                    self._over.wait(None if isinf(left_s) else left_s)
+            self._start_threads(min(workers, len(set(batch.records.keys))), first)
+            with batch.lock:
+                while not dispatcher.finished and (left_s := _seconds_to_wait(batch)) != 0:
+                    self._over.wait(left_s)
         finally:
-            # Whatever ended the wait: a thread that is left behind must not start another record,
-            # when the next invocation has the batch already.
-            with dispatcher.batch.lock:
-                dispatcher.batch.closed = True
+            # Whatever ended the wait, no thread may start a record of a batch that is over.
+            dispatcher.close()
+            with batch.lock:
                 self._changed.notify_all()
+            if not batch.interrupts:
+                for thread in self._threads:
+                    thread.join()
 
-    def _seconds_left(self) -> float:
-        return self._dispatcher.batch.deadline.leave_s - self._dispatcher.batch.clock.monotonic_s()
-
-    def _hire(self, count: int, first: int) -> None:
-        """Raises ``RuntimeError`` if the process can have no thread more; with fewer than
-        ``count`` the batch only takes longer."""
+    def _start_threads(self, count: int, first: int) -> None:
+        """Raise ``RuntimeError`` if no thread can start. Fewer threads only take longer."""
         for number in range(count):
             thread = threading.Thread(
                 target=contextvars.copy_context().run,
@@ -197,10 +210,11 @@ class _Threads:
             )
             try:
                 thread.start()
-            except RuntimeError:  # handlers that hang in earlier invocations have taken them all
+            except RuntimeError:  # the process has reached its limit
                 if number == 0:
                     raise
                 return
+            self._threads.append(thread)
 
     def _work(self, position: int | None) -> None:
         dispatcher, call = self._dispatcher, self._call
@@ -214,14 +228,14 @@ class _Threads:
                 position = self._next()
         except BaseException as crash:  # raised again on the caller's thread
             self.crash = crash
-            dispatcher.batch.close()
-        with dispatcher.batch.lock:
+            dispatcher.close()
+        with self._batch.lock:
             self._over.notify()
 
     def _next(self) -> int | None:
         """The next record's position, as soon as one may start."""
         dispatcher = self._dispatcher
-        with dispatcher.batch.lock:
+        with self._batch.lock:
             self._changed.notify_all()
             while (position := dispatcher.take()) is None and not dispatcher.finished:
                 self._changed.wait(dispatcher.seconds_to_retry())
@@ -232,18 +246,21 @@ class _Threads:
 
 
 async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
-    """Up to ``workers`` async handlers at once; cancels those that overrun."""
-    first = dispatcher.take()
+    """Call up to ``workers`` async handlers at once."""
+    batch = dispatcher.batch
+    with batch.lock:
+        first = dispatcher.take()
     if first is None:
         return
     tasks = _Tasks(dispatcher, call)
-    count = min(workers, len(set(dispatcher.batch.records.keys)))
+    count = min(workers, len(set(batch.records.keys)))
     working = [asyncio.create_task(tasks.work(None if each else first)) for each in range(count)]
-    left_s = dispatcher.batch.deadline.leave_s - dispatcher.batch.clock.monotonic_s()
     done, late = await asyncio.wait(
-        working, timeout=None if isinf(left_s) else left_s, return_when=asyncio.FIRST_EXCEPTION
+        working,
+        timeout=_seconds_to_wait(batch),
+        return_when=asyncio.FIRST_EXCEPTION if batch.interrupts else asyncio.ALL_COMPLETED,
     )
-    dispatcher.batch.close()
+    dispatcher.close()
     for task in late:
         task.cancel()
     if late:
@@ -253,7 +270,7 @@ async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
         task.result()
     if tasks.crash is not None:
         raise tasks.crash
-    await tasks.aside(True, dispatcher.finish_overrun)
+    await tasks.aside(bool(late), dispatcher.finish_overrun)
 
 
 class _Tasks:
@@ -267,24 +284,25 @@ class _Tasks:
         """An interrupt: raised in a task it would tear down the loop, which outlives the batch."""
 
     async def work(self, position: int | None) -> None:
-        dispatcher = self._dispatcher
+        dispatcher, task = self._dispatcher, asyncio.current_task()
+        coroutine = task and task.get_coro()
         try:
             if position is None:
                 position = await self._next()
             while position is not None:
-                uses_store = (
-                    dispatcher.batch.is_parked(position) or dispatcher.batch.counts_attempts
-                )
-                if await self.aside(uses_store, dispatcher.start, position):
-                    error, result = await _attempt_async(dispatcher, self._call, position)
+                if await self.aside(dispatcher.needs_store(position), dispatcher.start, position):
+                    error, result = await _attempt_async(
+                        dispatcher, self._call, position, coroutine
+                    )
                     uses_store = error is not None or dispatcher.batch.counts_attempts
                     await self.aside(uses_store, dispatcher.finish, position, error, result)
                 self._changed.set()
                 position = await self._next()
         except (KeyboardInterrupt, SystemExit) as crash:
             self.crash = crash
-            dispatcher.batch.close()
-        self._changed.set()
+        finally:
+            dispatcher.close()  # Either the batch is finished, or this task's record never will be.
+            self._changed.set()
 
     async def aside(self, asks: bool, step: Callable[..., T], *details: Any) -> T:
         """``step``, on a thread if it may ask a parking store that takes its time."""

@@ -1,23 +1,15 @@
-"""Applies the failure policy to the calls of a batch from the stream."""
+"""Applies the shared failure rules (``shardlane.rules``) to the calls of a batch."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping
 
-from shardlane.batch.bulk import ISOLATE_AFTER_S
+from shardlane.batch.bulk import Search
 from shardlane.batch.parking import Parking
 from shardlane.batch.state import Batch
-from shardlane.errors import (
-    HandlerTimeout,
-)
+from shardlane.clock import epoch_ms
 from shardlane.policy import Action, Verdict
-
-if TYPE_CHECKING:
-    pass
-
-FAIR_SHARE = 0.5
-"""A record is blamed for a timeout only if it used this share of the invocation's time. Otherwise
-it is delivered again, and then runs first."""
+from shardlane.rules import Remedy, after_failed_call
 
 
 class Failures:
@@ -27,98 +19,119 @@ class Failures:
         self.batch = batch
         self.parking = Parking(batch)
         self.probes: set[int] = set()
-        """Positions that were started early, to earn the credit for an earlier failure."""
+        """Positions that were started early, to find out whether a failure is an outage."""
         self.wants_probe = False
 
-    def fail(self, position: int, error: Exception, ran_s: float) -> None:
-        attempts = self.batch.count_attempt(position, error, ran_s)
-        # Attempts start again with each delivery, so a slow failure would never use them up.
-        last = attempts.spent_s + ran_s >= FAIR_SHARE * self.batch.deadline.budget_s
-        action = self.batch.policies.of(error).action
-        if action is not Action.PARK:
-            last = last and self.batch.clock.monotonic_s() + ran_s >= self.batch.deadline.stop_s
-        verdict = self.parking.judge(position, error, last=last)
-        if verdict.action is Action.RETRY and action is not Action.STOP:
-            # The same applies if the delays between attempts exceed an invocation.
-            end_s = self.batch.clock.monotonic_s() + verdict.wait_ms / 1000 + ran_s
-            had_s = self.batch.deadline.leave_s - attempts.started_s
-            if (
-                end_s >= self.batch.deadline.stop_s
-                and had_s >= FAIR_SHARE * self.batch.deadline.budget_s
-            ):
-                verdict = self.parking.judge(position, error, last=True)
-        with self.batch.lock:
-            self.batch.continues_during_backoff = action is not Action.STOP
-            if self.batch.closed:
+    def fail(self, errors: Mapping[int, Exception], ran_s: float) -> None:
+        """Apply the policy to a record that failed alone, or to those that a call has named."""
+        batch = self.batch
+        verdicts = {at: self._judge(at, error, ran_s) for at, error in errors.items()}
+        stops = any(batch.policies.of(error).action is Action.STOP for error in errors.values())
+        with batch.lock:
+            if batch.closed:
                 return
-            if verdict.too_many_fail and self._can_probe(verdict, ran_s):
-                self.wants_probe, verdict = True, Verdict(Action.RETRY, verdict.reason)
-            self.batch.carry_out(position, verdict)
-
-    def split(self, group: list[int], error: Exception, ran_s: float) -> None:
-        assert self.batch.bulk is not None
-        with self.batch.lock:
-            self.batch.bulk.halve(group)
-            if self.batch.clock.monotonic_s() >= self.batch.deadline.stop_s:
-                self.batch.bulk.isolate(group)  # or the next invocation would repeat the same calls
-            self.batch.schedule.disband(group)
-            self.batch.schedule.put_back(group[0])
+            batch.continues_during_backoff = not stops
+            due_s = batch.clock.monotonic_s() + max(v.wait_ms for v in verdicts.values()) / 1000
+            for position, verdict in verdicts.items():
+                if verdict.too_many_fail and self._can_probe(verdict, ran_s):
+                    self.wants_probe, verdict = True, verdict._replace(action=Action.RETRY)
+                if verdict.action is Action.RETRY:
+                    batch.retry(position, due_s, ran_s)
+                else:
+                    batch.carry_out(position, verdict)
+            if batch.bulk is not None:
+                batch.bulk.separate(list(errors))
+                for position, verdict in verdicts.items():
+                    search = batch.bulk.search_of(position)
+                    if search is not None and (search.splits or not verdict.outage):
+                        batch.bulk.end_search(position)
 
     def fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
-        """Retry a bulk call after an outage, then stop: none of its records is known to be bad."""
-        assert self.batch.bulk is not None
-        attempts = self.batch.count_attempt(group[0], error, ran_s)
-        verdict = self.batch.policies.judge(error, attempts.count, self.batch.draw())
-        if verdict.action is not Action.RETRY:
-            verdict = verdict._replace(action=Action.STOP)
-        if self.batch.policies.of(error).action is not Action.STOP:
-            self.batch.bulk.isolate(group, ISOLATE_AFTER_S - ran_s)
-        with self.batch.lock:
-            self.batch.continues_during_backoff = False
-            if not self.batch.closed:
-                self.batch.schedule.disband(group, self.batch.carry_out(group[0], verdict))
-
-    def overrun(self, group: list[int], error: HandlerTimeout, ran_s: float) -> None:
-        position = group[0]
-        earlier = self.batch.attempts.get(position)
-        if (
-            ran_s + (earlier.spent_s if earlier else 0.0)
-            < FAIR_SHARE * self.batch.deadline.budget_s
-        ):
+        """Split a call that failed as a whole, or retry it. No record of it is known to be bad."""
+        batch, bulk = self.batch, self.batch.bulk
+        assert bulk is not None
+        now_ms, successes = epoch_ms(batch.clock), batch.credit.successes
+        with batch.lock:
+            known = (bulk.outages[each] for each in group if each in bulk.outages)
+            since_ms, before = min(known, default=(now_ms - ran_s * 1000, successes))
+        blocked_s, policies = (now_ms - since_ms) / 1000, batch.policies
+        remedy = after_failed_call(
+            policies, error, blocked_s=blocked_s, others_succeed=successes > before
+        )
+        if remedy is Remedy.SPLIT:
+            self.split(group, error)
             return
-        self.batch.count_attempt(position, error, ran_s)
-        if self.batch.bulk is not None and len(group) > 1:
-            self.batch.bulk.isolate(group)
-            verdict = Verdict(Action.STOP, self.batch.policies.reason(error))
-        else:
-            verdict = self.parking.judge(position, error, last=True)
-        with self.batch.lock:
-            self.batch.carry_out(position, verdict)
+        attempts = batch.count_attempt(group[0], error, ran_s)
+        verdict = policies.judge(error, attempts.count, batch.draw())
+        # The next delivery makes the probe, if one is ever due.
+        probes = after_failed_call(policies, error, blocked_s=float("inf"), others_succeed=False)
+        with batch.lock:
+            if batch.closed:
+                return
+            batch.continues_during_backoff = False
+            if probes is Remedy.PROBE:
+                bulk.outages.update(dict.fromkeys(group, (since_ms, before)))
+                bulk.begin_search(Search(bulk.suspects_in(group), error, splits=False))
+            due_s = batch.clock.monotonic_s() + verdict.wait_ms / 1000
+            if verdict.action is Action.RETRY and batch.fits(due_s + ran_s):
+                batch.retry(group[0], due_s, ran_s)
+            else:
+                batch.carry_out(group[0], verdict._replace(action=Action.STOP))
+            batch.schedule.disband(group, due_s)
 
-    def take_probe(self) -> int | None:
-        """Choose at random, so that the next delivery tries another record, and from the second
-        half, because failures come in bursts."""
+    def split(self, group: list[int], error: Exception) -> None:
+        batch = self.batch
+        assert batch.bulk is not None
+        with batch.lock:
+            batch.bulk.halve(group, error)
+            batch.schedule.disband(group)
+            batch.schedule.put_back(group[0])
+
+    def take_probe(self, avoid: Collection[int] = ()) -> int | None:
+        """Take a record of another key, if there is one. The caller holds the lock.
+
+        It is chosen at random, so that the next delivery tries another record, and from the second
+        half, because failures come in bursts.
+        """
         self.wants_probe = False
-        if not (untried := self._untried()):
-            return self.batch.schedule.take()
+        if not (untried := [each for each in self._untried() if each not in avoid]):
+            return None
         position = untried[-1 - int(self.batch.draw() * len(untried) / 2)]
         self.probes.add(position)
-        return self.batch.schedule.take_early(position)
+        self.batch.schedule.take_early([position])
+        return position
+
+    def _judge(self, position: int, error: Exception, ran_s: float) -> Verdict:
+        """A record that has used its share of the time gets no attempt that would not fit.
+
+        Parking is reversible, so it does not wait for the invocation's time to run out.
+        """
+        batch = self.batch
+        attempts = batch.count_attempt(position, error, ran_s)
+        action = batch.policies.of(error).action
+        last = action is Action.PARK and attempts.spent_s + ran_s >= batch.fair_share_s
+        verdict = self.parking.judge(position, error, last=last)
+        if verdict.action is not Action.RETRY:
+            return verdict
+        next_s = verdict.wait_ms / 1000 + ran_s
+        if batch.fits(batch.clock.monotonic_s() + next_s):
+            return verdict
+        if attempts.spent_s + attempts.waited_s + next_s >= batch.fair_share_s:
+            return self.parking.judge(position, error, last=True)
+        return verdict
 
     def _can_probe(self, refusal: Verdict, ran_s: float) -> bool:
         """Whether to run a later record before stopping for lack of credit. Otherwise a burst of
         failures would block the healthy records that prove it is not an outage."""
+        batch = self.batch
         return (
-            (refusal.needs_successes or self.batch.credit.is_short(outage=refusal.outage))
-            and self.probes.isdisjoint(self.batch.errors)
-            and self.batch.may_start(self.batch.clock.monotonic_s() + 2 * ran_s)
-            and bool(self._untried())
+            (refusal.needs_successes or batch.credit.is_short(outage=refusal.outage))
+            and self.probes.isdisjoint(batch.errors)
+            and batch.fits(batch.clock.monotonic_s() + 2 * ran_s)
+            and (self.wants_probe or bool(self._untried()))
         )
 
     def _untried(self) -> list[int]:
-        startable = self.batch.schedule.startable()
-        return [
-            each
-            for each in startable
-            if not (each in self.batch.errors or self.batch.is_parked(each))
-        ]
+        batch = self.batch
+        startable = batch.schedule.startable()
+        return [each for each in startable if not (each in batch.errors or batch.is_parked(each))]

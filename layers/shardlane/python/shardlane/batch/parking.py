@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cached_property
 from math import isinf
-from typing import TYPE_CHECKING
 
+from shardlane.batch.event import marker_of
 from shardlane.batch.state import Batch
-from shardlane.errors import (
-    ParkingError,
-    ProcessCrashed,
-)
+from shardlane.errors import ParkingError, ProcessCrashed
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
+from shardlane.settlement import is_late
 from shardlane.tracebacks import reason_of
 
-if TYPE_CHECKING:
-    pass
-
+_WHOLE_AGGREGATE = 999_999_999
+"""A sub-sequence number that no real record has."""
 DEFAULT_HOLD_MS = 60_000.0
 """How long the function is assumed to keep running when there is no Lambda context."""
 
@@ -27,6 +25,7 @@ class Parking:
 
     def __init__(self, batch: Batch) -> None:
         self.batch = batch
+        self._aggregate: Record | None = None
 
     def park_behind_its_key(self, position: int) -> bool:
         """Park the record and the next ones of its key. Return False if the key was released."""
@@ -43,6 +42,43 @@ class Parking:
                 self.batch.schedule.settle(position)
             return position in parked
 
+    def watch_for_crashes(self) -> None:
+        """Count attempts if this looks like the batch that bisecting leaves after a crash.
+
+        An aggregate is first counted as a whole. Two writes for each of its records could make a
+        healthy aggregate time out on every delivery.
+        """
+        batch, lot = self.batch, self.batch.settlement.lot
+        if lot is None:
+            return
+        records, numbers = batch.records, batch.records.sequence_numbers
+        is_forced = bool(marker_of(records.entries[0]).get("count_attempts"))
+        is_alone = numbers[0] == numbers[-1]
+        if not (is_forced or (is_alone and is_late(records.record(0), batch.clock.wall_ms()))):
+            return
+        if batch.policies.of(ProcessCrashed()).action is Action.STOP:
+            return
+        if is_forced or len(numbers) == 1:
+            batch.counts_attempts = True
+            return
+        whole = Record.from_event(records.entries[0]).with_sub_sequence_number(_WHOLE_AGGREGATE)
+        self._aggregate = whole
+        with suppress(ParkingError):  # a table that rejects writes must not block healthy records
+            batch.counts_attempts = lot.count_attempt(whole) > 1
+
+    def end_aggregate(self) -> None:
+        if self._aggregate is not None:
+            self.batch.settlement.end_attempt(self._aggregate, self._cleanup_until_s)
+
+    def end_attempt(self, position: int) -> None:
+        self.batch.settlement.end_attempt(self.to_park(position), self._cleanup_until_s)
+
+    @property
+    def _cleanup_until_s(self) -> float | None:
+        """A call can end within the margin, after the store's usual deadline."""
+        batch = self.batch
+        return None if batch.fits(batch.clock.monotonic_s()) else batch.store_end_s
+
     def begin_attempt(self, position: int) -> Verdict | None:
         verdict = self.batch.settlement.begin_attempt(
             self.to_park(position), hold_ms=self._hold_ms(position)
@@ -53,7 +89,8 @@ class Parking:
 
     def judge(self, position: int, error: Exception, *, last: bool) -> Verdict:
         settlement, attempts = self.batch.settlement, self.batch.attempts[position]
-        if last and settlement.lot is not None:
+        is_late_attempt = last or not self.batch.fits(self.batch.clock.monotonic_s())
+        if is_late_attempt and settlement.lot is not None:
             settlement.lot = settlement.lot.until(self.batch.deadline.answer_s)
         record, first = self.to_park(position), attempts.first_error
         hold_ms = self._hold_ms(position)

@@ -6,35 +6,43 @@ for records from the parking lot.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch import order_keys
-from shardlane.batch.bulk import BulkSizes, Suspects
+from shardlane.batch.bulk import BulkCalls
 from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.event import EventRecords, marker_of
+from shardlane.batch.event import EventRecords
 from shardlane.batch.executors import KeptLoop, run_in_turn, run_on_loop, run_on_threads
+from shardlane.batch.failures import Failures
+from shardlane.batch.invocation import Invocation, invocation_of
+from shardlane.batch.note_stores import FileNotes, MemoryNotes, NoteStore, TableNotes
+from shardlane.batch.notes import Notebook
+from shardlane.batch.recovery import Recovery
 from shardlane.batch.source_event import SourceEvent
 from shardlane.batch.state import Batch
+from shardlane.batch.timeouts import OnTimeout, report_batch, report_redrive
+from shardlane.batch.watchdog import Watch
 from shardlane.calls import Call, Handler, bound_to, is_async
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
 from shardlane.credit import Credit
-from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
-from shardlane.policy import Action, Policies
+from shardlane.errors import BadRecord, SettingsError
+from shardlane.policy import Policies
 from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
-from shardlane.settlement import is_late
+from shardlane.rules import OVERTAKEN_WARNING
+from shardlane.validation import check_choice
 
 if TYPE_CHECKING:
     from shardlane.batch.redrive_batch import RedriveBatch
     from shardlane.parking.lot import OpenLot
     from shardlane.record import Model
+    from shardlane.telemetry import FailureLogger
 
-_WHOLE_AGGREGATE = 999_999_999
-"""A sub-sequence number that no real record has."""
 STORE_TIMEOUT_S = 30.0
 """How long an unavailable parking store is retried when there is no Lambda context."""
 
@@ -52,12 +60,25 @@ class Runner:
     latency_metric: bool
     clock: Clock
     draw: Callable[[], float]
+    unique_keys: bool = False
+    interrupt_on_timeout: bool = False
+    logger: FailureLogger = field(default_factory=lambda: logging.getLogger("shardlane"))
 
     def __post_init__(self) -> None:
+        check_choice("interrupt_on_timeout", self.interrupt_on_timeout, (True, False))
+        if check_choice("unique_keys", self.unique_keys, (True, False)) and not self.bulk_size:
+            raise SettingsError("unique_keys applies to bulk handlers, so it requires bulk_size")
         self.loop = KeptLoop()
-        now_s = partial(elapsed_s, self.clock)
-        self._credit = Credit(now_s)
-        self._suspects = Suspects(now_s)
+        self.watch: Callable[[float, Callable[[], None]], AbstractContextManager[None]] = Watch
+        self.environment_notes: NoteStore = FileNotes()
+        self._process_notes = MemoryNotes()
+        self._credit = Credit(partial(elapsed_s, self.clock))
+        self._redrive_suspects: set[tuple[str, int]] = set()
+        self._timeout_s = 0.0
+
+    def invocation(self, context: Any) -> Invocation:
+        """Return a context manager for the whole invocation, including the function's own code."""
+        return Invocation(context)
 
     def run_batch(
         self,
@@ -67,31 +88,34 @@ class Runner:
         source: SourceEvent | None,
     ) -> Batch:
         """Process records from the stream."""
-        deadline = deadline_of(context, self.margin_ms, self.clock.monotonic_s())
+        settings = self._batch_settings(context, source)
         records = EventRecords(entries)
-        lot = self._open_lot(deadline) if records.keys else None
+        lot = self._open_lot(settings["deadline"]) if records.keys else None
         batch = Batch(
             records,
             self.policies,
             lot,
-            clock=self.clock,
-            deadline=deadline,
-            draw=self.draw,
             credit=self._credit,
-            bulk=self._bulk(records),
-            source=source,
             measures_latency=self.latency_metric,
+            **settings,
         )
+        if not records.keys:
+            return batch
         partition_keys: list[str] = []
         if self.key is not None:
             partition_keys = list(records.keys)
             order_keys.derive_keys(batch, self._key_function(self.key))
         if lot is not None and not order_keys.look_up_parked_keys(batch, partition_keys):
             return batch
-        aggregate = None if lot is None else self._watch_for_crashes(batch, lot)
-        self._call_handlers(Dispatcher(batch), handler, context)
-        if aggregate is not None:
-            batch.settlement.end_attempt(aggregate)
+        failures = Failures(batch)
+        recovery = Recovery(failures, self._notebook(batch, handler))
+        dispatcher = Dispatcher(batch, failures, recovery)
+        failures.parking.watch_for_crashes()
+        report = partial(report_batch, dispatcher, recovery, failures.parking, self.logger)
+        with self._watching(batch, report):
+            self._call_handlers(dispatcher, handler, context)
+        failures.parking.end_aggregate()
+        recovery.close()
         return batch
 
     def run_redriven(
@@ -101,25 +125,49 @@ class Runner:
         context: Any,
         may_start: Callable[[], bool],
         source: SourceEvent | None = None,
+        on_timeout: OnTimeout | None = None,
     ) -> RedriveBatch:
         """Process records from the parking lot."""
         from shardlane.batch.redrive_batch import RedriveBatch, RedriveDispatcher, RedriveFailures
 
         records = EventRecords.of(claimed)
         batch = RedriveBatch(
-            records,
-            self.policies,
-            may_start,
-            clock=self.clock,
-            deadline=deadline_of(context, self.margin_ms, self.clock.monotonic_s()),
-            draw=self.draw,
-            bulk=self._bulk(records),
-            source=source,
+            records, self.policies, may_start, **self._batch_settings(context, source)
         )
         if self.key is not None:
             order_keys.check_redriven_keys(batch, self._key_function(self.key))
-        self._call_handlers(RedriveDispatcher(batch, RedriveFailures(batch)), handler, context)
+        dispatcher = RedriveDispatcher(batch, RedriveFailures(batch, self._redrive_suspects))
+        with self._watching(batch, partial(report_redrive, dispatcher, on_timeout)):
+            self._call_handlers(dispatcher, handler, context)
         return batch
+
+    def _batch_settings(self, context: Any, source: SourceEvent | None) -> dict[str, Any]:
+        invocation = invocation_of(context)
+        if invocation.in_lambda:
+            invocation.timeout_s = self._timeout_s = max(invocation.timeout_s, self._timeout_s)
+        return {
+            "clock": self.clock,
+            "deadline": deadline_of(context, self.margin_ms, self.clock.monotonic_s()),
+            "draw": self.draw,
+            "bulk": self.bulk_size and BulkCalls(self.bulk_size, unique_keys=self.unique_keys),
+            "source": source,
+            "invocation": invocation,
+            "interrupts": self.interrupt_on_timeout or not invocation.in_lambda,
+        }
+
+    def _watching(self, batch: Batch, report: Callable[[], None]) -> AbstractContextManager[None]:
+        if batch.interrupts:
+            return nullcontext()
+        return self.watch(batch.deadline.end_s - self.clock.monotonic_s(), report)
+
+    def _notebook(self, batch: Batch, handler: Handler) -> Notebook:
+        invocation, lot = batch.invocation, batch.settlement.lot
+        stores = [self.environment_notes if invocation.in_lambda else self._process_notes]
+        if lot is not None and isfinite(batch.deadline.end_s):
+            stores.append(TableNotes(lot, batch.settlement.notes, lambda: batch.store_end_s))
+        name = getattr(handler, "__qualname__", type(handler).__qualname__)
+        number = invocation.count_pass((name, batch.records.sequence_numbers[0]))
+        return Notebook(batch.records, (name, number, self.policies.summary), stores, self.clock)
 
     def _call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
         call = self._call(handler, context)
@@ -131,6 +179,8 @@ class Runner:
             run_on_threads(dispatcher, call, workers)
         else:
             run_in_turn(dispatcher, call)
+        if dispatcher.batch.has_overtaken:
+            self.logger.warning(OVERTAKEN_WARNING)
 
     def _call(self, handler: Handler, context: Any) -> Call:
         call, model = (
@@ -168,32 +218,6 @@ class Runner:
             return order_key_of(record, key)
 
         return with_value
-
-    def _bulk(self, records: EventRecords) -> BulkSizes | None:
-        if self.bulk_size is None:
-            return None
-        return BulkSizes(self.bulk_size, records.sequence_numbers, self._suspects)
-
-    def _watch_for_crashes(self, batch: Batch, lot: OpenLot) -> Record | None:
-        """Count attempts if this looks like the batch that bisecting leaves after a crash.
-
-        An aggregate is first counted as a whole, under the identity that is returned. Two writes
-        for each of its records could make a healthy aggregate time out on every delivery.
-        """
-        records, numbers = batch.records, batch.records.sequence_numbers
-        is_forced = bool(marker_of(records.entries[0]).get("count_attempts"))
-        is_alone = numbers[0] == numbers[-1]
-        if not (is_forced or (is_alone and is_late(records.record(0), self.clock.wall_ms()))):
-            return None
-        if self.policies.of(ProcessCrashed()).action is Action.STOP:
-            return None
-        if is_forced or len(numbers) == 1:
-            batch.counts_attempts = True
-            return None
-        aggregate = Record.from_event(records.entries[0]).with_sub_sequence_number(_WHOLE_AGGREGATE)
-        with suppress(ParkingError):  # a table that rejects writes must not block healthy records
-            batch.counts_attempts = lot.count_attempt(aggregate) > 1
-        return aggregate
 
     def _open_lot(self, deadline: Deadline) -> OpenLot | None:
         if self.policies.lot is None:

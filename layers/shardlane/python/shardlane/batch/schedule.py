@@ -7,7 +7,7 @@ has threads.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
@@ -56,14 +56,16 @@ class Schedule:
         ready = (each for each in self._ready if each < self._limit and not self._settled[each])
         return sorted(ready)
 
-    def take_early(self, position: int) -> int:
-        """Take one of the ``startable`` positions ahead of the lower ones."""
-        self._ready.remove(position)
+    def take_early(self, positions: Iterable[int]) -> None:
+        """Take some of the ``startable`` positions ahead of the lower ones."""
+        taken = set(positions)
+        self._ready = [each for each in self._ready if each not in taken]
         heapify(self._ready)
-        self.running += 1
-        return position
+        self.running += len(taken)
 
-    def gather(self, first: int, size: int, can_join: Callable[[int], bool]) -> list[int]:
+    def gather(
+        self, first: int, size: int, can_join: Callable[[int], bool], *, unique_keys: bool = False
+    ) -> list[int]:
         """Extend ``first``, which was taken, to at most ``size`` positions in stream order.
 
         The group holds the next records of each of its keys, without gaps. Those keys stay claimed
@@ -75,7 +77,7 @@ class Schedule:
         later = iter(self._claimed[self._keys[first]] or ())
         while len(group) < size:
             following = next((each for each in later if not self._settled[each]), self._limit)
-            if following < self._limit and can_join(following):
+            if following < self._limit and not unique_keys and can_join(following):
                 heappush(followers, (following, later))
             while ready and (self._settled[ready[0]] or not can_join(ready[0])):
                 skipped.append(heappop(ready))
@@ -179,6 +181,15 @@ class Schedule:
         later = self._claimed[self._keys[position]] or ()
         startable = (each for each in later if each < self._limit and not self._settled[each])
         return [position, *islice(startable, most - 1)]
+
+    def is_settled(self, position: int) -> bool:
+        return bool(self._settled[position])
+
+    @property
+    def first_unsettled(self) -> int:
+        """The lowest unsettled position, or the size of the batch."""
+        position = self._settled.find(0)
+        return len(self._settled) if position < 0 else position
 
     def unsettled(self) -> list[int]:
         """Every position that is not settled, ascending."""

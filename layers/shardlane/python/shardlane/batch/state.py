@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.bulk import BulkSizes
+from shardlane.batch.bulk import BulkCalls
 from shardlane.batch.event import EventRecords
+from shardlane.batch.invocation import Invocation
 from shardlane.batch.schedule import Schedule
 from shardlane.batch.source_event import SourceEvent
 from shardlane.clock import Clock, Deadline
 from shardlane.credit import Credit
+from shardlane.errors import HandlerTimeout
 from shardlane.outcome import BatchOutcome, Failure
-from shardlane.policy import Action, Policies, Verdict
+from shardlane.policy import Action, Drop, Policies, Verdict
 from shardlane.settlement import Settlement
 
 if TYPE_CHECKING:
@@ -22,16 +25,40 @@ if TYPE_CHECKING:
 MAX_FAILURES_SHOWN = 5
 """A batch can hold 10,000 records that fail for the same reason."""
 RELEASE_TIMEOUT_S = 10.0
+FAIR_SHARE = 0.5
+"""A record is blamed for running out of time only if it used this share of the timeout itself."""
+WHOLE_SHARE = 0.9
+"""A call that starts with this share of the timeout left has the whole invocation."""
+CALL_VARIATION = 1.25
+"""The next call is assumed to take this many times as long as the longest one so far."""
+
+
+class RunningCall:
+    """A call of the handler that has not finished."""
+
+    __slots__ = ("coroutine", "group", "stack", "started_s", "thread_id")
+
+    def __init__(self, group: list[int], started_s: float, thread_id: int) -> None:
+        self.group = group
+        self.started_s = started_s
+        self.thread_id = thread_id
+        self.coroutine: Any = None
+        self.stack = ""
+        """Where the call was at the deadline."""
+
+    def timeout(self, now_s: float) -> HandlerTimeout:
+        message = f"the handler was still running after {now_s - self.started_s:.1f} s"
+        return HandlerTimeout(message, stack=self.stack)
 
 
 class Attempts:
     """The failed attempts of one record. Defining a dataclass would slow down the cold start."""
 
-    def __init__(self, first_error: Exception, started_s: float) -> None:
+    def __init__(self, first_error: Exception, count: int = 0, spent_s: float = 0.0) -> None:
         self.first_error = first_error
-        self.started_s = started_s
-        self.count = 0
-        self.spent_s = 0.0
+        self.count = count
+        self.spent_s = spent_s
+        self.waited_s = 0.0
 
 
 class Batch:
@@ -50,9 +77,11 @@ class Batch:
         deadline: Deadline,
         draw: Callable[[], float],
         credit: Credit | None = None,
-        bulk: BulkSizes | None = None,
+        bulk: BulkCalls | None = None,
         source: SourceEvent | None = None,
         measures_latency: bool = False,
+        invocation: Invocation | None = None,
+        interrupts: bool = True,
     ) -> None:
         self.records = records
         self.schedule = Schedule(records.keys)
@@ -64,6 +93,15 @@ class Batch:
         self.draw = draw
         self.bulk = bulk
         self.source = source
+        self.invocation = invocation or Invocation()
+        self.interrupts = interrupts
+        """Whether a call is interrupted at the deadline. Otherwise it ends with the process."""
+        self.is_first = (
+            interrupts
+            or not records.keys
+            or self.invocation.begins_with(records.sequence_numbers[0], source)
+        )
+        """Whether the batch has the invocation's first record, which starts however late it is."""
         self.counts_attempts = False
         """Whether each call is counted in the parking lot, to detect a record that crashes."""
         self.latencies_ms: dict[int, float] | None = {} if measures_latency else None
@@ -79,9 +117,17 @@ class Batch:
         self.parked_behind: set[int] = set()
         """Positions that were parked without a handler call."""
         self.attempts: dict[int, Attempts] = {}
+        self.earlier_attempts: dict[int, tuple[int, float]] = {}
+        """The number and duration of the attempts for which earlier deliveries had time."""
+        self.dropped: dict[int, str] = {}
+        """The reason for each dropped record."""
+        self.stopped: set[int] = set()
+        """Positions that the policy leaves in the stream."""
+        self.has_overtaken = False
+        """Whether a sink accepted a record after it rejected an earlier one of the same key."""
         self.key_errors: dict[int, Exception] = {}
         self._first_failures: list[Failure] = []
-        self._failed = self._dropped = self._parked = self._retries = 0
+        self._failed = self._parked = self._retries = 0
         self._too_many_fail = self._needs_successes = False
         self.blocked: str | None = None
         self.oldest_parked_ms: int | None = None
@@ -90,36 +136,109 @@ class Batch:
         """Whether the record's key is parked, in which case ``start`` calls the store."""
         return self.records.keys[position] in self.settlement.parked_keys
 
-    def may_start(self, now_s: float) -> bool:
-        return now_s < self.deadline.stop_s
+    def is_handled(self, position: int) -> bool:
+        has_failed = position in self.errors or position in self.parked_behind
+        return self.schedule.is_settled(position) and not has_failed
 
-    def count_attempt(self, position: int, error: Exception, ran_s: float) -> Attempts:
+    def heads_of(self, group: Sequence[int]) -> list[int]:
+        """Return the first position of each key."""
+        return sorted({self.records.keys[each]: each for each in reversed(group)}.values())
+
+    @cached_property
+    def first_end(self) -> int:
+        """The position after the first Kinesis record, which may be an aggregate."""
+        numbers = self.records.sequence_numbers
+        return next((at for at, each in enumerate(numbers) if each != numbers[0]), len(numbers))
+
+    # --- time -----------------------------------------------------------------------------------
+
+    @property
+    def fair_share_s(self) -> float:
+        return FAIR_SHARE * self.invocation.timeout_s
+
+    @property
+    def last_start_s(self) -> float:
+        """When a call like the previous ones would no longer end before the margin."""
+        expected_s = 0.0 if self.interrupts else CALL_VARIATION * self.invocation.longest_call_s
+        return self.deadline.stop_s - expected_s
+
+    @property
+    def store_end_s(self) -> float:
+        """The deadline for bookkeeping in the store. After ``answer_s``, a timeout is expected."""
+        deadline = self.deadline
+        return deadline.answer_s if self.clock.monotonic_s() < deadline.answer_s else deadline.end_s
+
+    def note_duration(self, ran_s: float) -> None:
+        if ran_s > self.invocation.longest_call_s:
+            self.invocation.longest_call_s = ran_s
+
+    def fits(self, end_s: float) -> bool:
+        return end_s < self.deadline.stop_s
+
+    def has_time(self, now_s: float) -> bool:
+        return now_s < self.last_start_s and (self.interrupts or not self.invocation.is_out_of_time)
+
+    def may_start(self, now_s: float) -> bool:
+        return self.has_time(now_s)
+
+    def stop_for_time(self, position: int) -> None:
+        """Leave the records from this position to the next delivery."""
+        self.schedule.stop(position)
+        self.invocation.is_out_of_time = True
+
+    # --- failures; except for ``count_attempt``, the caller holds the lock ----------------------
+
+    def count_attempt(
+        self, position: int, error: Exception, ran_s: float, *, count: int = 1
+    ) -> Attempts:
         with self.lock:
             self.errors[position] = error
-            first = Attempts(error, self.clock.monotonic_s() - ran_s)
+            first = Attempts(error, *self.earlier_attempts.get(position, (0, 0.0)))
             attempts = self.attempts.setdefault(position, first)
-            attempts.count += 1
+            attempts.count += count
             attempts.spent_s += ran_s
         return attempts
 
-    def carry_out(self, position: int, verdict: Verdict) -> float | None:
-        """Apply a verdict and return the time of the retry, if any. The caller holds the lock."""
-        if verdict.action is Action.RETRY:
-            self._retries += 1
-            due_s = self.clock.monotonic_s() + verdict.wait_ms / 1000
-            if due_s < self.deadline.stop_s:
-                self.schedule.retry_at(position, due_s)
-                return due_s
+    def pending_attempts(self) -> dict[int, tuple[int, float]]:
+        """Return ``earlier_attempts`` for the next delivery of the first Kinesis record."""
+        made = {
+            at: (each.count, each.spent_s + each.waited_s) for at, each in self.attempts.items()
+        }
+        return {
+            position: attempts
+            for position, attempts in (self.earlier_attempts | made).items()
+            if position < self.first_end and not self.schedule.is_settled(position)
+        }
+
+    def retry(self, position: int, due_s: float, ran_s: float) -> None:
+        """Schedule another attempt, or leave it to the next delivery if it would not fit."""
+        self._retries += 1
+        self.attempts[position].waited_s += max(0.0, due_s - self.clock.monotonic_s())
+        if self.fits(due_s + ran_s):
+            self.schedule.retry_at(position, due_s)
+        else:
             self.schedule.fail(position)
-            return None
+
+    def carry_out(self, position: int, verdict: Verdict) -> None:
+        """Apply a verdict to a record that was taken."""
+        if verdict.action is Action.RETRY:
+            self.retry(position, self.clock.monotonic_s() + verdict.wait_ms / 1000, 0.0)
+            return
         self.note_failure(position, verdict)
         if verdict.action is Action.STOP:
+            self.stopped.add(position)
             self.schedule.fail(position)
-            return None
-        self._dropped += verdict.action is Action.DROP
+            return
+        if verdict.action is Action.DROP:
+            self.dropped[position] = verdict.reason
         self._parked += verdict.action is Action.PARK
         self.schedule.settle(position)
-        return None
+
+    def drop_again(self, position: int, error: Drop) -> None:
+        """Settle a record that an earlier delivery dropped but could not acknowledge."""
+        self.errors[position], self.dropped[position] = error, error.reason
+        self.note_failure(position, Verdict(Action.DROP, error.reason))
+        self.schedule.settle_behind([position])
 
     def note_failure(self, position: int, verdict: Verdict) -> None:
         self._failed += 1
@@ -133,10 +252,7 @@ class Batch:
             failure = failure._replace(attempts=attempts.count, traceback=trace)
         self._first_failures.append(failure)
 
-    def close(self) -> None:
-        """Prevent handlers that are still running from settling their records."""
-        with self.lock:
-            self.closed = True
+    # --- after the last call --------------------------------------------------------------------
 
     def release_holds(self, keep: Collection[str] = ()) -> None:
         """After the function returned, allow redrives of the keys that this batch parked."""
@@ -147,14 +263,14 @@ class Batch:
         with self.lock:
             unsettled = self.schedule.unsettled()
             received, parked = len(self.records.keys), self._parked + len(self.parked_behind)
-            recovered = [
-                each.first_error for at, each in self.attempts.items() if at not in self.errors
-            ]
+            failed = {} if self.bulk is None else self.bulk.unexplained_errors()
+            failed |= {position: each.first_error for position, each in self.attempts.items()}
+            recovered = [error for position, error in failed.items() if self.is_handled(position)]
         knows_parked = self.settlement.lot is not None and self.blocked is None
         return BatchOutcome(
             received=received,
-            handled=received - len(unsettled) - self._dropped - parked,
-            dropped=self._dropped,
+            handled=received - len(unsettled) - len(self.dropped) - parked,
+            dropped=len(self.dropped),
             parked=parked,
             unsettled_positions=tuple(unsettled),
             failed=self._failed,

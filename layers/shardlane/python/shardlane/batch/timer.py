@@ -1,9 +1,10 @@
-"""Interrupts a handler on the main thread when the invocation is about to time out."""
+"""Timer signals for the main thread, which leave the application's own signals alone."""
 
 from __future__ import annotations
 
 import signal
 import threading
+from collections.abc import Callable
 from types import FrameType
 from typing import Self
 
@@ -15,61 +16,82 @@ class HandlerInterrupted(BaseException):
     """Raised inside the handler. It is not an ``Exception``, so retry loops do not catch it."""
 
 
-class Timer:
-    """Raises ``HandlerInterrupted`` after a delay, but only while ``in_handler`` is set.
+class Alarm:
+    """Calls ``action`` in a signal handler. It does nothing on Windows or outside the main thread,
+    where Python cannot handle signals."""
 
-    It uses ``SIGALRM`` if the application does not. Otherwise a helper thread sends ``SIGURG``,
-    which is ignored by default. It does nothing if both are in use, on Windows, or outside the main
-    thread, where Python cannot handle signals.
-    """
-
-    def __init__(self, delay_s: float | None, repeat_s: float) -> None:
-        """``SIGALRM`` repeats every ``repeat_s``, in case the handler's cleanup hangs too."""
-        self.in_handler = False
-        self.interruption: HandlerInterrupted | None = None
-        """Set once a handler was interrupted, even if it suppressed the exception."""
-        self._delay_s = delay_s
-        self._repeat_s = repeat_s
+    def __init__(self, action: Callable[[], None]) -> None:
+        self._action = action
         self._signal: int | None = None
         self._thread: threading.Timer | None = None
 
-    def __enter__(self) -> Self:
+    def set(self, delay_s: float, repeat_s: float, *, may_use_thread: bool = False) -> None:
+        """Use ``SIGALRM``, repeated every ``repeat_s``, if the application does not. Otherwise a
+        helper thread may send ``SIGURG``, which is ignored by default."""
         on_main_thread = threading.current_thread() is threading.main_thread()
-        if self._delay_s is None or not on_main_thread or not hasattr(signal, "setitimer"):
-            return self
-        delay_s = max(self._delay_s, _MIN_DELAY_S)
+        if not on_main_thread or not hasattr(signal, "setitimer"):
+            return
+        delay_s = max(delay_s, _MIN_DELAY_S)
         if not signal.getitimer(signal.ITIMER_REAL)[0] and self._claim(signal.SIGALRM):
-            signal.setitimer(signal.ITIMER_REAL, delay_s, max(self._repeat_s, _MIN_DELAY_S))
-        elif self._claim(signal.SIGURG):
+            signal.setitimer(signal.ITIMER_REAL, delay_s, max(repeat_s, _MIN_DELAY_S))
+        elif may_use_thread and self._claim(signal.SIGURG):
             target = (threading.get_ident(), signal.SIGURG)
             self._thread = threading.Timer(delay_s, signal.pthread_kill, target)
             self._thread.start()
-        return self
 
-    def __exit__(self, *_: object) -> None:
-        self.in_handler = False
-        if self._signal is None:
-            return
+    def cancel(self) -> None:
+        """Send no further signal. Any thread can call this."""
         if self._thread is not None:
             self._thread.cancel()
             self._thread.join()
-        elif signal.getitimer(signal.ITIMER_REAL)[1] or self._is_installed():
+        elif self._signal and (signal.getitimer(signal.ITIMER_REAL)[1] or self._is_installed()):
             # An alarm that the handler set has no interval, and is left running.
             signal.setitimer(signal.ITIMER_REAL, 0)
-        if self._is_installed():
+
+    def close(self) -> None:
+        self.cancel()
+        if self._signal is not None and self._is_installed():
             signal.signal(self._signal, signal.SIG_DFL)
 
     def _claim(self, number: int) -> bool:
         if signal.getsignal(number) is not signal.SIG_DFL:
             return False
         self._signal = number
-        signal.signal(number, self._interrupt)
+        signal.signal(number, self._handle)
         return True
 
     def _is_installed(self) -> bool:
-        return self._signal is not None and signal.getsignal(self._signal) == self._interrupt
+        return self._signal is not None and signal.getsignal(self._signal) == self._handle
 
-    def _interrupt(self, number: int, frame: FrameType | None) -> None:
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        self._action()
+
+
+class Timer:
+    """Raises ``HandlerInterrupted`` after a delay, but only while ``in_handler`` is set."""
+
+    def __init__(self, delay_s: float | None, repeat_s: float) -> None:
+        """The interruption repeats every ``repeat_s``, in case the handler's cleanup hangs too."""
+        self.in_handler = False
+        self.interruption: HandlerInterrupted | None = None
+        """Set once a handler was interrupted, even if it suppressed the exception."""
+        self._delay_s = delay_s
+        self._repeat_s = repeat_s
+        self._alarm: Alarm | None = None
+
+    def __enter__(self) -> Self:
+        if self._delay_s is not None:
+            self._alarm = Alarm(self._interrupt)
+            self._alarm.set(self._delay_s, self._repeat_s, may_use_thread=True)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.in_handler = False
+        if self._alarm is not None:
+            self._alarm.close()
+            self._alarm = None
+
+    def _interrupt(self) -> None:
         if self.in_handler:
             interruption = HandlerInterrupted("the invocation is about to time out")
             self.interruption = self.interruption or interruption

@@ -1,0 +1,169 @@
+"""The note in which a delivery tells the next one what it found out about unacknowledged records.
+
+A note is named after its first record, so it is found however Lambda divides the batch.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any, TypedDict
+
+from shardlane.batch.event import EventRecords
+from shardlane.batch.note_stores import NoteStore
+from shardlane.clock import Clock
+
+FORMAT = 1
+"""Part of every name, so that a release reads only the notes that it understands."""
+MAX_AGE_MS = 3_600_000
+MAX_MEMOS = 2_000
+MAX_TEXT_BYTES = 100_000
+_NUMBER_DIGITS = 100
+"""A name has room for this much of a sequence number."""
+
+
+class Memo(TypedDict, total=False):
+    """What is known about one record. A success is never noted, because the function may not have
+    committed it."""
+
+    stalled: bool
+    """The record was first in its delivery, and the time ran out before it was settled."""
+    unfinished: bool
+    """The record's call was running at the timeout."""
+    hang: dict[str, Any]
+    """The record was alone in that call. These are the fields of ``hangs.Hang``."""
+    attempts: list[float]
+    """The number of failed attempts, and the seconds that they took with their delays."""
+    dropped: str
+    """The reason why this part of an aggregate was dropped."""
+    checksum: int
+    """Identifies the payload that was dropped."""
+    suspects: int
+    """The number of parts, from this one, that may have caused the failure of a bulk call."""
+    splitting: bool
+    outage_ms: float
+    """When that call first failed with an outage."""
+
+
+class Notebook:
+    """Loads and saves the note of one batch.
+
+    Args:
+        owner: Identifies the handler and its policy. Another handler has its own notes.
+    """
+
+    def __init__(
+        self, records: EventRecords, owner: object, stores: Sequence[NoteStore], clock: Clock
+    ) -> None:
+        self._records = records
+        self._owner = owner
+        self._stores = stores
+        self._clock = clock
+        self._listed = [
+            (written_ms, name, store)
+            for store in stores
+            for name, written_ms in store.names().items()
+        ]
+        self._stored: set[tuple[str, NoteStore]] = set()
+        self._saved: dict[str, Memo] = {}
+        self._later: dict[str, Memo] = {}
+        """The memos of records after this batch, which bisecting has put into another one."""
+        self.figures: dict[str, float] = {}
+        """What the previous delivery measured."""
+
+    def load(self) -> dict[int, Memo]:
+        """Return the memos of this batch by position."""
+        if not self._listed:
+            return {}
+        names = {self._name(number) for number in self._records.positions}
+        oldest_ms, newest = self._clock.wall_ms() - MAX_AGE_MS, dict[str, NoteStore]()
+        for written_ms, name, store in sorted(self._listed, key=lambda each: each[0]):
+            if name in names:
+                self._stored.add((name, store))
+                if written_ms > oldest_ms:
+                    newest[name] = store
+        for name, store in newest.items():
+            memos, figures = _decode(store.read(name))
+            self._saved |= memos
+            self.figures |= figures
+        if not self._saved:
+            return {}
+        last = max(map(int, self._records.positions))
+        self._later = {id_: memo for id_, memo in self._saved.items() if _order(id_)[0] > last}
+        ids = map(self._id, range(len(self._records.keys)))
+        return {at: self._saved[id_] for at, id_ in enumerate(ids) if id_ in self._saved}
+
+    def save(self, memos: dict[int, Memo], figures: dict[str, float]) -> None:
+        """Replace the note, or delete it if nothing is left to remember."""
+        known = {self._id(position): memo for position, memo in memos.items()} | self._later
+        kept = {id_: known[id_] for id_ in sorted(known, key=_order)[:MAX_MEMOS]}
+        if kept and kept == self._saved:
+            return
+        outdated, self._stored, self._saved = self._stored, set(), kept
+        if kept:
+            name, text = self._name(next(iter(kept)).partition(":")[0]), _encode(kept, figures)
+            self._write(name, text)
+            self._stored = {(name, store) for store in self._stores}
+        for store in self._stores:
+            for name in sorted(name for name, at in outdated - self._stored if at is store):
+                store.delete(name)
+
+    def mark(self, event: str) -> None:
+        """Note that something has just happened on this shard."""
+        self._write(self._name(event), "")
+
+    def seconds_since(self, event: str) -> float:
+        times_ms = (written_ms for written_ms, name, _ in self._listed if name == self._name(event))
+        return (self._clock.wall_ms() - max(times_ms, default=-MAX_AGE_MS)) / 1000
+
+    def delete_expired(self) -> None:
+        """Delete one old note, such as that of a batch which Lambda has discarded."""
+        for written_ms, name, store in self._listed:
+            if written_ms <= self._clock.wall_ms() - MAX_AGE_MS:
+                store.delete(name)
+                return
+
+    def _write(self, name: str, text: str) -> None:
+        now_ms = self._clock.wall_ms()
+        self._listed = [each for each in self._listed if each[1] != name]
+        for store in self._stores:
+            store.write(name, text, now_ms)
+            self._listed.append((now_ms, name, store))
+
+    def _name(self, suffix: str) -> str:
+        return f"{self._scope}-{suffix[-_NUMBER_DIGITS:]}"
+
+    @cached_property
+    def _scope(self) -> str:
+        entry = self._records.entries[0]
+        shard = entry.get("eventSourceARN"), str(entry.get("eventID")).partition(":")[0]
+        return f"{zlib.crc32(ascii((FORMAT, self._owner, shard)).encode()):08x}"
+
+    def _id(self, position: int) -> str:
+        """The arrival time distinguishes the records of a recreated stream."""
+        record = self._records.record(position)
+        arrival = self._records.entries[position]["kinesis"].get("approximateArrivalTimestamp")
+        return f"{record.sequence_number}:{record.sub_sequence_number}:{arrival}"
+
+
+def _order(record_id: str) -> tuple[int, int]:
+    number, sub, _ = record_id.split(":", 2)
+    return int(number), int(sub)
+
+
+def _encode(memos: dict[str, Memo], figures: dict[str, float]) -> str:
+    text = b64encode(zlib.compress(json.dumps([memos, figures]).encode())).decode()
+    if len(text) <= MAX_TEXT_BYTES:
+        return text
+    return _encode(dict(list(memos.items())[: len(memos) // 2]), figures)
+
+
+def _decode(text: str) -> tuple[dict[str, Memo], dict[str, float]]:
+    try:
+        memos, figures = json.loads(zlib.decompress(b64decode(text)))
+    except (ValueError, zlib.error):
+        return {}, {}
+    return memos, figures

@@ -1,0 +1,225 @@
+"""Lets a delivery continue where the previous one ran out of time.
+
+Lambda repeats a batch from its first unacknowledged record, possibly in another process. Without a
+note, every delivery would repeat the same attempts, splits and timeouts.
+"""
+
+from __future__ import annotations
+
+import threading
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from itertools import groupby
+
+from shardlane.batch.bulk import Search
+from shardlane.batch.failures import Failures
+from shardlane.batch.hangs import Hang, Hangs
+from shardlane.batch.notes import Memo, Notebook
+from shardlane.batch.state import WHOLE_SHARE, RunningCall
+from shardlane.clock import epoch_ms
+from shardlane.errors import HandlerTimeout
+from shardlane.policy import Action, Drop, Verdict
+from shardlane.rules import PROBE_AFTER_S
+
+MAX_PARTS = 32
+"""A call that could not be split in its own delivery is divided into up to this many in the next,
+because each further step can cost a timeout."""
+
+
+class Recovery:
+    """Applies the previous delivery's note to a batch, and writes the next one."""
+
+    def __init__(self, failures: Failures, notebook: Notebook) -> None:
+        self._batch = batch = failures.batch
+        self._failures = failures
+        self._notebook = notebook
+        self._memos = memos = notebook.load()
+        known = {at: Hang(**memo["hang"]) for at, memo in memos.items() if "hang" in memo}
+        self.hangs = Hangs(failures, notebook, known)
+        self.is_resumed = bool(memos)
+        self.is_stalled = False
+        """Whether the first Kinesis record runs before any other, so that it has the whole time."""
+        self._end = len(batch.records.keys)
+        self._overruns: list[RunningCall] = []
+        self._saving = threading.Lock()
+        self._is_closed = False
+        if memos:
+            self._resume()
+
+    # --- the previous delivery ------------------------------------------------------------------
+
+    def _resume(self) -> None:
+        batch, figures = self._batch, self._notebook.figures
+        if batch.invocation.in_lambda:
+            batch.invocation.timeout_s = max(batch.invocation.timeout_s, figures["timeout_s"])
+        batch.credit.inherit(int(figures["credit"]))
+        for position, memo in self._memos.items():
+            is_first = position < batch.first_end
+            self.is_stalled |= is_first and ("stalled" in memo or "unfinished" in memo)
+            if "attempts" in memo:
+                batch.earlier_attempts[position] = int(memo["attempts"][0]), memo["attempts"][1]
+            if "dropped" in memo and memo["checksum"] == self._checksum(position):
+                batch.drop_again(position, Drop(memo["dropped"] or "Drop"))
+            if "unfinished" in memo and not (batch.interrupts and is_first):
+                # A timeout acknowledges nothing, so this delivery responds before it risks one.
+                start = batch.records.positions[batch.records.sequence_numbers[position]][0]
+                self._end = min(self._end, max(start, batch.first_end))
+        if batch.bulk is not None:
+            self._resume_search(figures["call_s"])
+            batch.bulk.separate(list(batch.earlier_attempts))
+            for position in self.hangs.known:
+                batch.bulk.separate([position])
+
+    def _resume_search(self, call_s: float) -> None:
+        batch, bulk = self._batch, self._batch.bulk
+        memos = {at: memo for at, memo in self._memos.items() if "suspects" in memo}
+        suspects = sorted(
+            {
+                position
+                for start, memo in memos.items()
+                for position in range(start, min(start + memo["suspects"], len(batch.results)))
+                if not (batch.schedule.is_settled(position) or batch.is_parked(position))
+            }
+        )
+        if bulk is None or not suspects:
+            return
+        memo = memos[min(memos)]
+        bulk.begin_search(Search(suspects, None, splits=memo["splitting"]))
+        if "outage_ms" in memo:
+            bulk.outages |= dict.fromkeys(suspects, (memo["outage_ms"], batch.credit.successes))
+        if memo["splitting"]:
+            self.is_stalled |= suspects[0] < batch.first_end
+            parts = int(min(MAX_PARTS, max(2, batch.fair_share_s / max(call_s, 1e-6))))
+            bulk.divide(range(suspects[0]), suspects, max(1, len(suspects) // parts))
+        elif epoch_ms(batch.clock) - memo["outage_ms"] >= PROBE_AFTER_S * 1000:
+            bulk.separate(suspects[:1])
+
+    # --- this delivery --------------------------------------------------------------------------
+
+    @property
+    def horizon(self) -> int:
+        """The position from which records cannot start yet. The caller holds the lock."""
+        batch = self._batch
+        if self.is_stalled and batch.schedule.first_unsettled < batch.first_end:
+            return batch.first_end
+        return self._end
+
+    def admit(self, position: int) -> int | None:
+        """Return what to start instead of the position that was taken, which is usually itself."""
+        schedule, chosen = self._batch.schedule, None
+        if position < self.horizon:
+            chosen = self.hangs.take(position) if position in self.hangs.known else position
+        elif schedule.first_unsettled >= self._end:
+            self._batch.stop_for_time(0)
+        if chosen != position:
+            schedule.put_back(position)
+        return chosen
+
+    def interrupted(self, call: RunningCall, error: HandlerTimeout) -> None:
+        """Apply the policy to an interrupted call, unless a further delivery has to decide."""
+        batch, position = self._batch, call.group[0]
+        ran_s, earlier = batch.clock.monotonic_s() - call.started_s, batch.attempts.get(position)
+        had_share = ran_s + (earlier.spent_s if earlier else 0.0) >= batch.fair_share_s
+        had_all = batch.deadline.end_s - call.started_s >= WHOLE_SHARE * batch.invocation.timeout_s
+        may_drop = had_all and not batch.invocation.in_lambda
+        action = batch.policies.of(error).action
+        decides = had_share and len(call.group) == 1 and (action is not Action.DROP or may_drop)
+        if not decides and (had_share or position < batch.first_end):
+            self._overruns.append(call)
+        if not had_share:
+            return
+        batch.count_attempt(position, error, ran_s)
+        verdict = Verdict(Action.STOP, batch.policies.reason(error))
+        if decides:
+            verdict = self._failures.parking.judge(position, error, last=True)
+        with batch.lock:
+            batch.carry_out(position, verdict)
+
+    # --- the next delivery ----------------------------------------------------------------------
+
+    def note_timeout(self, running: Callable[[], list[RunningCall]]) -> list[RunningCall]:
+        """Save the note for the case that the process ends now, and return the running calls. It
+        changes nothing in the batch, because they can still finish."""
+        with self._saving:
+            if self._is_closed:
+                return []
+            with self._batch.lock:
+                calls = running()
+                memos = self._next_memos(calls, start=0)
+            self._save(memos)
+        return calls
+
+    def close(self) -> None:
+        """Save the note for the records that the response leaves unacknowledged."""
+        batch, memos = self._batch, {}
+        with self._saving:
+            self._is_closed = True
+            with batch.lock:
+                if (first := batch.schedule.first_unsettled) < len(batch.results):
+                    start = batch.records.positions[batch.records.sequence_numbers[first]][0]
+                    memos = self._next_memos(self._overruns, start)
+            self._save(memos)
+            self._notebook.delete_expired()
+
+    def _save(self, memos: dict[int, Memo]) -> None:
+        invocation = self._batch.invocation
+        figures = {
+            "timeout_s": invocation.timeout_s if invocation.in_lambda else 0.0,
+            "call_s": invocation.longest_call_s or self._notebook.figures.get("call_s", 0.0),
+            "credit": self._batch.credit.balance,
+        }
+        self._notebook.save(memos, figures)
+
+    def _next_memos(self, running: Sequence[RunningCall], start: int) -> dict[int, Memo]:
+        """``start`` is the position at which the next delivery begins."""
+        batch, numbers = self._batch, self._batch.records.sequence_numbers
+        memos = defaultdict[int, Memo](Memo)
+        unsettled = batch.schedule.first_unsettled
+        if running and not batch.schedule.begun:  # The fast path settles its records afterwards.
+            unsettled = running[0].group[0]
+        for position, reason in batch.dropped.items():
+            # The parts of a record cannot be acknowledged separately.
+            if numbers[position] == numbers[start]:
+                memos[position].update({"dropped": reason, "checksum": self._checksum(position)})
+        is_stopped = any(each < batch.first_end for each in batch.stopped)
+        if unsettled < batch.first_end and batch.is_first and not is_stopped:
+            memos[unsettled]["stalled"] = True
+            for position, (count, used_s) in batch.pending_attempts().items():
+                memos[position]["attempts"] = [count, used_s]
+        for position, memo in self._memos.items():
+            is_open = not batch.schedule.is_settled(position)
+            if is_open and position in self.hangs.known:
+                hang = self.hangs.current(position)._asdict()
+                memos[position].update({"unfinished": True, "hang": hang})
+            elif is_open and "unfinished" in memo and position >= self._end:
+                memos[position]["unfinished"] = True
+        for call in running:
+            memo = memos[call.group[0]]
+            memo["unfinished"] = True
+            if len(call.group) == 1:
+                memo["hang"] = self.hangs.after_timeout(call)._asdict()
+        self._add_search(memos, running)
+        return dict(memos)
+
+    def _add_search(self, memos: dict[int, Memo], running: Sequence[RunningCall]) -> None:
+        batch, bulk = self._batch, self._batch.bulk
+        if bulk is None:
+            return
+        search = bulk.open_search(batch.schedule.is_settled)
+        for call in sorted(running, key=lambda call: -call.group[0]):
+            had_share = batch.deadline.end_s - call.started_s >= batch.fair_share_s
+            if call.group[0] not in self._failures.probes and (had_share or call.group[0] == 0):
+                search = Search(bulk.suspects_in(call.group), None, splits=True)
+        if search is None:
+            return
+        for _, parts in groupby(search.suspects, batch.records.sequence_numbers.__getitem__):
+            first, *rest = parts
+            count = max(rest, default=first) - first + 1
+            memos[first].update({"suspects": count, "splitting": search.splits})
+            if first in bulk.outages:
+                memos[first]["outage_ms"] = bulk.outages[first][0]
+
+    def _checksum(self, position: int) -> int:
+        kinesis = self._batch.records.entries[position]["kinesis"]
+        return zlib.crc32(ascii((kinesis.get("partitionKey"), kinesis.get("data"))).encode())

@@ -1,0 +1,107 @@
+"""Acts when a batch is still running at the end of its invocation, without touching a handler."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+
+from shardlane.batch.timer import Alarm
+
+MIN_LEAD_S, MAX_LEAD_S = 0.25, 2.5
+"""Running calls are reported a twentieth of the time before the timeout, within these bounds."""
+LAMBDA_KILL_S = 0.1
+"""Lambda has this long to end the process itself, so that it reports a timeout and not a crash."""
+EXIT_STATUS = 124
+
+_log = logging.getLogger("shardlane")
+
+
+def lead_s(left_s: float) -> float:
+    """Return how long before the timeout the running calls are reported."""
+    return min(left_s / 4, MAX_LEAD_S, max(MIN_LEAD_S, left_s / 20))
+
+
+class Watch:
+    """While it is entered, calls ``report`` on another thread shortly before the timeout, and ends
+    the process at the timeout. Managed Instances would let it run beside the next delivery."""
+
+    def __init__(self, left_s: float, report: Callable[[], None]) -> None:
+        self._end_s, self._lead_s = time.monotonic() + left_s, lead_s(left_s)
+        self.due_s = self._end_s - self._lead_s
+        self._report = report
+        self._is_reporting = False
+        # A regular expression holds the interpreter lock, but lets signal handlers run. The signal
+        # is sent only if the watchdog's thread could not run in time to cancel it.
+        self._alarm = Alarm(lambda: time.sleep(self._lead_s + LAMBDA_KILL_S))
+
+    def __enter__(self) -> None:
+        _WATCHDOG.add(self)
+        self._alarm.set(self.due_s + self._lead_s / 4 - time.monotonic(), self._lead_s)
+
+    def __exit__(self, *_: object) -> None:
+        _WATCHDOG.remove(self)
+        self._alarm.close()
+
+    def expire(self) -> None:
+        """Take the step that is due. This never blocks, so a slow report cannot delay the exit."""
+        if self._is_reporting:
+            os._exit(EXIT_STATUS)
+        self._alarm.cancel()
+        is_managed = os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") == "lambda-managed-instances"
+        self._is_reporting = True
+        self.due_s = self._end_s + (0.0 if is_managed else LAMBDA_KILL_S)
+        try:
+            threading.Thread(target=self._report, name="shardlane-timeout", daemon=True).start()
+        except RuntimeError as error:
+            _log.warning("Could not note the calls that are about to time out: %s", error)
+
+
+class _Watchdog:
+    """One thread for the process. A healthy invocation does not wake it."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._changed = threading.Condition()
+        self._watches: list[Watch] = []
+        self._wake_s = math.inf
+        self._is_started = False
+
+    def add(self, watch: Watch) -> None:
+        with self._changed:
+            if not self._is_started:
+                threading.Thread(target=self._run, name="shardlane-watchdog", daemon=True).start()
+                self._is_started = True
+            self._watches.append(watch)
+            if watch.due_s < self._wake_s:
+                self._wake_s = watch.due_s
+                self._changed.notify()
+
+    def remove(self, watch: Watch) -> None:
+        with self._changed:
+            self._watches = [each for each in self._watches if each is not watch]
+
+    def _run(self) -> None:
+        with self._changed:
+            while True:
+                left_s = self._wake_s - time.monotonic()
+                if left_s > 0:
+                    self._changed.wait(None if math.isinf(left_s) else left_s)
+                else:
+                    self._expire_due()
+
+    def _expire_due(self) -> None:
+        for watch in self._watches:
+            if watch.due_s <= time.monotonic():
+                watch.expire()
+        self._wake_s = min((each.due_s for each in self._watches), default=math.inf)
+
+
+_WATCHDOG = _Watchdog()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_WATCHDOG.reset)
