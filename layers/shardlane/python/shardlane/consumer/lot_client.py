@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+import threading
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from itertools import count, islice
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from shardlane.backoff import Backoff
 from shardlane.consumer.config import Environment
+from shardlane.consumer.group_commit import GroupCommit
 from shardlane.consumer.parked_keys import PAGE_KEYS, ParkedKeyCache
 from shardlane.consumer.threads import DaemonPool
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import OpenLot, ParkingLot
 from shardlane.parking.stores import OwnerCheck
+from shardlane.parking.transactions import SharedOwnerCheck
 
 _log = logging.getLogger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_THREADS = 16
+_THREADS = 128
+"""Most of them wait for a shared transaction."""
+_MAX_TRANSACTIONS = 32
 _MAX_LOOKUP_KEYS = 100
 """The size of one ``BatchGetItem`` request."""
 _BACKOFF = Backoff(first_ms=100.0, factor=2.0, most_ms=5_000.0)
@@ -46,6 +52,9 @@ class LotClient:
         self.keys = ParkedKeyCache()
         self.owner_check: Callable[[str], OwnerCheck | None] = lambda shard_id: None
         """Returns the transaction condition that this process still holds a shard's lease."""
+        self.transactions = GroupCommit(DaemonPool("shardlane-transaction", _MAX_TRANSACTIONS))
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.local()
         self._has_threads = environment.has_threads
         self._pool = DaemonPool("shardlane-parking", _THREADS)
         self.opened: OpenLot | None = None
@@ -62,14 +71,14 @@ class LotClient:
                     clock=self.clock,
                     until_s=None,
                     draw=self.draw,
-                    owner_check=lambda shard_id: self.owner_check(shard_id),  # noqa: PLW0108
+                    owner_check=self._shared_check,
                 )
         assert self.opened is not None
         return self.opened
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         if self._has_threads if self.opened is None else self.opened.blocking:
-            return await self._pool.run(function, *args, **kwargs)
+            return await self._pool.run(self._in_pool, partial(function, *args, **kwargs))
         return function(*args, **kwargs)
 
     async def refresh(self) -> None:
@@ -105,3 +114,25 @@ class LotClient:
 
     def close(self) -> None:
         self._pool.close()
+        self.transactions.close()
+
+    def _in_pool(self, call: Callable[[], T]) -> T:
+        self._thread.is_pooled = True
+        return call()
+
+    def _shared_check(self, shard_id: str) -> OwnerCheck | None:
+        """Only the pool's threads share transactions. Other callers must not wait for the loop."""
+        check = self.owner_check(shard_id)
+        if check is None or not getattr(self._thread, "is_pooled", False):
+            return check
+        write = partial(self.transactions.write, shard_id, check)
+        return SharedOwnerCheck(check, lambda *args: wait_in_thread(write(*args), self._loop))
+
+
+def wait_in_thread(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
+    try:
+        future = asyncio.run_coroutine_threadsafe(call, loop)
+    except RuntimeError:  # The loop is closed.
+        call.close()
+        raise StoreUnavailable("the worker has stopped") from None
+    return future.result()

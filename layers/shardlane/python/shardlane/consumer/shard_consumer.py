@@ -24,6 +24,7 @@ from shardlane.consumer.leases import (
     Unknown,
     WriteResult,
 )
+from shardlane.consumer.leases.access import response_within
 from shardlane.consumer.progress import ShardProgress
 from shardlane.consumer.reader import Read
 from shardlane.consumer.shard_reader import ShardReader
@@ -93,6 +94,7 @@ class ShardConsumer:
         """When an unknown write is repeated."""
         self._checkpoint_s = self.held.renewed_s
         """When a checkpoint was written last; the owner before may have written one just then."""
+        self._renew_since_s = float("-inf")
         self._confirmations: list[tuple[float, asyncio.Future[None]]] = []
         self._reader = ShardReader(
             held=self.held,
@@ -164,12 +166,18 @@ class ShardConsumer:
         self._for_writer.set()
         return await asyncio.shield(self._seek.done)  # The write may already be under way.
 
+    def renew(self, since_s: float) -> None:
+        """Renew the lease now, unless a write that was sent at or after ``since_s`` succeeded."""
+        if self.held.renewed_s < since_s:
+            self._renew_since_s = max(self._renew_since_s, since_s)
+            self._for_writer.set()
+
     async def confirm(self, since_s: float) -> None:
         """Waits for a write to the lease that was sent at or after a time, and succeeded."""
         if self.held.renewed_s < since_s:
             written: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._confirmations.append((since_s, written))
-            self._for_writer.set()
+            self.renew(since_s)
             await written
 
     def _notice_failure(self) -> None:
@@ -205,7 +213,7 @@ class ShardConsumer:
 
     def _renewal(self, now_s: float) -> Change | None:
         checkpoint = self._moved_to()
-        asked = any(since_s > self.held.renewed_s for since_s, _ in self._confirmations)
+        asked = self._renew_since_s > self.held.renewed_s
         if not asked and now_s < self.held.due_s(moved=checkpoint is not None):
             return None
         if checkpoint is None or now_s < self._checkpoint_s + self._timings.checkpoint_s:
@@ -227,8 +235,9 @@ class ShardConsumer:
     async def _write(self, change: Change) -> ShutdownReason | None:
         """One write and what follows from its answer; returns how the lease ended, if it did."""
         held, sent_s = self.held, self._clock_s()
-        answer = await self._answer(change, sent_s)
+        answer = await self._send(change)
         result = held.judge(answer, sent_s)
+        self.sync.access.note_write(self.shard_id, must_repeat=result is WriteResult.UNKNOWN)
         self.channel.set_deadline(self.reading, held.deadline_s)
         self._resolve_confirmations()
         if result is WriteResult.LOST:
@@ -252,15 +261,14 @@ class ShardConsumer:
             self.drain()
         return None
 
-    async def _answer(self, change: Change, sent_s: float) -> Answer:
-        held, answer_s = self.held, self._timings.answer_s
+    async def _send(self, change: Change) -> Answer:
+        held, sync = self.held, self.sync
         try:
-            async with asyncio.timeout_at(min(sent_s + answer_s, held.deadline_s)):
-                return await self.sync.table.write(
-                    self.shard_id, held.lease.counter, held.me, change
-                )
+            async with asyncio.timeout_at(held.deadline_s), sync.access.turn(self.shard_id):
+                request = sync.table.write(self.shard_id, held.lease.counter, held.me, change)
+                return await response_within(request, self._timings.answer_s)
         except TimeoutError:
-            return Unknown(f"no response within {answer_s:g} s")
+            return Unknown("no response before the lease expired")
 
     def _reopen(self, seek: _Seek) -> None:
         """After the new position is written: what the old reading still settles moves nothing."""
@@ -310,6 +318,7 @@ class ShardConsumer:
 
     def _end(self, *, lost: bool) -> None:
         self._is_over = True
+        self.sync.access.note_write(self.shard_id, must_repeat=False)
         self._reader.stop()
         self.channel.close(self.reading, lost=lost)
         if lost:

@@ -30,6 +30,7 @@ from shardlane.consumer.leases import (
     StreamIdentity,
     Unknown,
 )
+from shardlane.consumer.leases.access import LeaseAccess
 from shardlane.consumer.lineage import Shard, deletable, finished_ancestors, without_lease
 from shardlane.consumer.position import Position
 from shardlane.consumer.threads import Signal
@@ -66,6 +67,7 @@ class ShardSync:
         self.changed = Signal()
         """There may be new leases to take."""
         self.ages = LeaseAges(self.timings.ttl_s)
+        self.access = LeaseAccess()
         self._clock_s = asyncio.get_running_loop().time
         self._hurry = Signal()
         self._listing: Listing | None = None

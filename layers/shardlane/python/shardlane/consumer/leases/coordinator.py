@@ -6,8 +6,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 from random import Random
 
+from shardlane.consumer.leases.access import response_within
 from shardlane.consumer.leases.balancing import Plan, plan
 from shardlane.consumer.leases.held import HeldLease
 from shardlane.consumer.leases.model import (
@@ -53,7 +55,10 @@ class LeaseCoordinator:
         self._keeps: Callable[[ShardProgress], bool] | None = None
         """The argument of ``leave``, once that was called."""
         self._table = self.sync.table
-        self._timings = self.sync.timings
+        self._timings = timings = self.sync.timings
+        self._fresh_s = (timings.ttl_s - timings.margin_s - timings.renewal_s) / 2
+        """Half of the time that a call of ``renewal_s`` leaves. The write gets the other half."""
+        self._taking_since_s = inf
         self._clock_s = asyncio.get_running_loop().time
         self._stopping = False
         self._stopped = asyncio.Event()
@@ -74,6 +79,17 @@ class LeaseCoordinator:
                 )
         finally:
             self._stopped.set()
+
+    @property
+    def stale_s(self) -> float:
+        """The time from which some lease might not survive a call that blocks the loop."""
+        renewed_s = min((shard.held.renewed_s for shard in self.shards.values()), default=inf)
+        return min(renewed_s, self._taking_since_s, self._clock_s()) + self._fresh_s
+
+    def renew_stale(self) -> None:
+        since_s = self._clock_s() - self._fresh_s
+        for shard in self.shards.values():
+            shard.renew(since_s)
 
     async def failed(self) -> None:
         """Waits until a reader fails for good, and raises why."""
@@ -125,7 +141,9 @@ class LeaseCoordinator:
         for first in range(0, len(found.take), _AT_ONCE):
             if self._stopping:
                 break
+            self._taking_since_s = self._clock_s()
             answers += await asyncio.gather(*map(self._take, found.take[first : first + _AT_ONCE]))
+        self._taking_since_s = inf
         for row in found.release:
             await self._within(self._table.write(row.shard_id, row.counter, self.me, _GIVEN_UP))
         if found.ask is not None and found.ask.owner is not None and not self._stopping:
@@ -178,11 +196,7 @@ class LeaseCoordinator:
         return answer
 
     async def _within(self, call: Awaitable[Answer]) -> Answer:
-        try:
-            async with asyncio.timeout(self._timings.answer_s):
-                return await call
-        except TimeoutError:
-            return Unknown(f"no response within {self._timings.answer_s:g} s")
+        return await response_within(call, self._timings.answer_s)
 
     def _consume(self, held: HeldLease) -> None:
         shard_id = held.lease.shard_id

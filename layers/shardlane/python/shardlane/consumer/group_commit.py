@@ -1,0 +1,155 @@
+"""Combines the concurrent parking writes of a shard into one transaction at a time.
+
+Every parking transaction checks the shard's lease item, so concurrent ones would cancel each other.
+Each caller gets the result that a transaction of its own would have had. A caller whose writes were
+cancelled because of another key is sent again with the next group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, TypeVar
+
+from shardlane.consumer.leases.access import LeaseAccess
+from shardlane.consumer.threads import DaemonPool
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.contract import MAX_TRANSACTION_BYTES, OwnerCheck
+from shardlane.parking.transactions import Result, Transact, TransactionCancelled, Write
+
+T = TypeVar("T")
+
+_MAX_WRITES = 99
+"""TransactWriteItems accepts 100 actions, and one is the lease check."""
+_GATHER_S = 0.002
+"""Lets the lanes that the last transaction released join the next one."""
+_MAX_CONFLICTS = 8
+_CONFLICT_WAIT_S = 0.01
+_CONFLICT = "TransactionConflict"
+_NOT_TRANSIENT = {"None", "ConditionalCheckFailed"}
+
+
+@dataclass(eq=False)
+class _Part:
+    """The writes of one caller, which are applied together or not at all."""
+
+    writes: Sequence[Write]
+    result: asyncio.Future[Result]
+    conflicts: int = 0
+    is_alone: bool = False
+
+    def __post_init__(self) -> None:
+        items = [request.get("Item") or request["Key"] for _, request in self.writes]
+        self.item_ids = {(item["pk"]["S"], item["sk"]["S"]) for item in items}
+        self.size_bytes = sum(map(_size_bytes, items))
+
+    def fail(self, error: Exception) -> None:
+        if not self.result.done():
+            self.result.set_exception(error)
+
+
+class GroupCommit:
+    """Used only on the event loop. ``pool`` sends the transactions."""
+
+    def __init__(self, pool: DaemonPool) -> None:
+        self.access = LeaseAccess()
+        self._pool = pool
+        self._queues: dict[str, list[_Part]] = {}
+        self._senders: dict[str, asyncio.Task[None]] = {}
+        self._is_closed = False
+
+    async def write(
+        self, shard_id: str, check: OwnerCheck, transact: Transact, writes: Sequence[Write]
+    ) -> Result:
+        if self._is_closed:
+            raise StoreUnavailable("the worker has stopped")
+        part = _Part(writes, asyncio.get_running_loop().create_future())
+        self._queues.setdefault(shard_id, []).append(part)
+        if shard_id not in self._senders:
+            sender = asyncio.create_task(self._send_all(shard_id, check, transact))
+            self._senders[shard_id] = sender
+        return await part.result
+
+    def close(self) -> None:
+        """Send nothing more, and release the waiting callers."""
+        self._is_closed = True
+        for shard_id, sender in self._senders.items():
+            sender.cancel()
+            for part in self._queues[shard_id]:
+                part.fail(StoreUnavailable("the worker has stopped"))
+        self._pool.close()
+
+    async def _send_all(self, shard_id: str, check: OwnerCheck, transact: Transact) -> None:
+        queue = self._queues[shard_id]
+        try:
+            while queue:
+                await asyncio.sleep(_GATHER_S + queue[0].conflicts * _CONFLICT_WAIT_S)
+                await self.access.yield_to_renewals()
+                async with self.access.turn(shard_id):
+                    await self._send(_next_group(queue), check, transact)
+                queue[:] = [part for part in queue if not part.result.done()]
+        finally:
+            del self._queues[shard_id], self._senders[shard_id]
+            for part in queue:
+                part.fail(StoreUnavailable("the parking transaction was interrupted"))
+
+    async def _send(self, group: list[_Part], check: OwnerCheck, transact: Transact) -> None:
+        """Send one transaction. Parts that get no result stay in the queue."""
+        writes = [("ConditionCheck", check), *(each for part in group for each in part.writes)]
+        try:
+            failed = await self._pool.run(transact, writes)
+        except Exception as error:
+            if isinstance(error, TransactionCancelled) and _names_causes(error, len(writes)):
+                _fail_causes(group, error)
+            elif isinstance(error, StoreUnavailable) or len(group) == 1:
+                for part in group:
+                    part.fail(error)
+            else:  # The table rejects one of the parts, which must not fail the others.
+                for part in group:
+                    part.is_alone = True
+            return
+        for part, own in _by_part(group, failed):
+            if (failed[0] or any(own) or not any(failed)) and not part.result.done():
+                part.result.set_result((not failed[0], own))
+
+
+def _next_group(queue: Sequence[_Part]) -> list[_Part]:
+    """Return the oldest parts that fit. A transaction may include each item only once."""
+    first = queue[0]
+    group, item_ids, size_bytes = [first], set(first.item_ids), first.size_bytes
+    for part in () if first.is_alone else queue[1:]:
+        size_bytes += part.size_bytes
+        if (
+            size_bytes > MAX_TRANSACTION_BYTES
+            or len(item_ids) + len(part.writes) > _MAX_WRITES
+            or item_ids & part.item_ids
+        ):
+            break
+        group.append(part)
+        item_ids |= part.item_ids
+    return group
+
+
+def _names_causes(error: TransactionCancelled, writes: int) -> bool:
+    return len(error.codes) == writes and not _NOT_TRANSIENT.issuperset(error.codes)
+
+
+def _fail_causes(group: Sequence[_Part], error: TransactionCancelled) -> None:
+    """A conflict ends within milliseconds and is retried here. Throttled callers back off."""
+    for part, own in _by_part(group, error.codes):
+        causes = {error.codes[0], *own} - _NOT_TRANSIENT
+        part.conflicts += _CONFLICT in causes
+        if causes - {_CONFLICT} or part.conflicts >= _MAX_CONFLICTS:
+            part.fail(error)
+
+
+def _by_part(group: Sequence[_Part], results: Sequence[T]) -> Iterator[tuple[_Part, list[T]]]:
+    remaining = iter(results[1:])  # The first belongs to the lease check.
+    return ((part, list(islice(remaining, len(part.writes)))) for part in group)
+
+
+def _size_bytes(item: Mapping[str, Any]) -> int:
+    """Estimate an item's size. ``MAX_TRANSACTION_BYTES`` is a tenth of DynamoDB's limit."""
+    return sum(len(name) + len(each.get("B") or each.get("S", "")) for name, each in item.items())

@@ -1,0 +1,75 @@
+"""Schedules the requests of this process to its lease items.
+
+DynamoDB rejects a write to an item that a running transaction includes, even as a condition. Lease
+writes and parking transactions therefore take turns. Turns only avoid conflicts: safety rests on
+the requests' conditions, so every wait is bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager, suppress
+from weakref import WeakValueDictionary
+
+from shardlane.consumer.leases.model import Answer, Unknown
+
+_MAX_TURN_WAIT_S = 0.25
+_MAX_YIELD_S = 2.0
+"""While lease writes fail, a shard makes one parking transaction in this time."""
+
+
+class LeaseAccess:
+    """Used only on the event loop."""
+
+    def __init__(self) -> None:
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._failing: set[str] = set()
+        self._recovered = asyncio.Event()
+
+    @asynccontextmanager
+    async def turn(self, shard_id: str) -> AsyncIterator[None]:
+        """Enclose a request that includes the shard's lease item."""
+        lock, is_acquired = self._locks.setdefault(shard_id, asyncio.Lock()), False
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_TURN_WAIT_S):
+                    is_acquired = await lock.acquire()
+            yield
+        finally:
+            if is_acquired:
+                lock.release()
+
+    def note_write(self, shard_id: str, *, must_repeat: bool) -> None:
+        if must_repeat:
+            self._failing.add(shard_id)
+            self._recovered.clear()
+        else:
+            self._failing.discard(shard_id)
+            if not self._failing:
+                self._recovered.set()
+
+    async def yield_to_renewals(self) -> None:
+        """Wait while a write to any lease is failing, because all share the table's capacity."""
+        if self._failing:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_MAX_YIELD_S):
+                    await self._recovered.wait()
+
+
+async def response_within(request: Awaitable[Answer], timeout_s: float) -> Answer:
+    """Wait for a response. If the loop was blocked at the deadline, allow time to receive it."""
+    loop = asyncio.get_running_loop()
+    due_s = loop.time() + timeout_s
+
+    def expire() -> None:
+        timeout.reschedule(loop.time() + min(loop.time() - due_s, timeout_s / 4))
+
+    timer = loop.call_at(due_s, expire)
+    try:
+        async with asyncio.timeout(None) as timeout:
+            return await request
+    except TimeoutError:
+        return Unknown(f"no response within {timeout_s:g} s")
+    finally:
+        timer.cancel()
