@@ -8,14 +8,16 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from itertools import count, islice
+from math import inf
 from typing import Any, ParamSpec, TypeVar
 
 from shardlane.backoff import Backoff
 from shardlane.consumer.config import Environment
 from shardlane.consumer.group_commit import GroupCommit
-from shardlane.consumer.parked_keys import PAGE_KEYS, ParkedKeyCache
+from shardlane.consumer.parked_keys import MAX_LISTED_KEYS, PAGE_KEYS, ParkedKeyCache
 from shardlane.consumer.threads import DaemonPool
 from shardlane.errors import StoreUnavailable
+from shardlane.parking.lookup import listing_units
 from shardlane.parking.lot import OpenLot, ParkingLot
 from shardlane.parking.stores import OwnerCheck
 from shardlane.parking.transactions import SharedOwnerCheck
@@ -61,6 +63,8 @@ class LotClient:
         self._reading = asyncio.Lock()
         self._tickets = count()
         self._refreshed_ticket = -1
+        self._lookups_left = inf
+        """After this many more keys, the lookups have cost as much as listing the whole lot."""
 
     async def open(self) -> OpenLot:
         if self.opened is None:
@@ -91,9 +95,7 @@ class LotClient:
             while self._refreshed_ticket < ticket:
                 sent_ticket = next(self._tickets)
                 try:
-                    with self.keys.reading():
-                        page = await self.call(opened.first_page, PAGE_KEYS)
-                        self.keys.replace(page.keys, truncated=page.truncated)
+                    await self._list(opened, PAGE_KEYS)
                     self._refreshed_ticket = sent_ticket
                 except StoreUnavailable as error:
                     failures += 1
@@ -105,12 +107,22 @@ class LotClient:
         opened = await self.open()
         while (status := self.keys.status(key)) is None:
             async with self._reading:
+                if self._lookups_left <= 0:
+                    await self._list(opened, MAX_LISTED_KEYS)
                 if self.keys.status(key) is None:
                     unknown = (each for each in upcoming if self.keys.status(each) is None)
                     keys = list(dict.fromkeys((key, *islice(unknown, _MAX_LOOKUP_KEYS - 1))))
                     with self.keys.reading():
                         self.keys.update(keys, await self.call(opened.find, keys))
+                    self._lookups_left -= len(keys)
         return status
+
+    async def _list(self, opened: OpenLot, limit: int) -> None:
+        self._lookups_left = inf
+        with self.keys.reading():
+            page = await self.call(opened.first_page, limit)
+            self.keys.replace(page.keys, truncated=page.truncated)
+        self._lookups_left = listing_units(page, MAX_LISTED_KEYS)
 
     def close(self) -> None:
         self._pool.close()
