@@ -179,6 +179,12 @@ def test_a_record_stays_parked_if_time_runs_out_before_a_later_part():
     assert app.parked() == {"a": 1}
 
 
+def test_the_parts_after_a_dropped_part_are_handled():
+    app, handled = parked_whole(b"1\nnot JSON\n3", dropping(BadRecord)), []
+    app.redrive(app.function(lambda record: handled.append(record.json()), lines))
+    assert (handled, app.parked()) == ([1, 3], {})
+
+
 def test_a_record_is_not_dropped_with_parts_that_never_started():
     app = parked_whole(b"1\n0\n3", dropping(Exception))
     app.redrive(app.function(invert, lines))

@@ -60,10 +60,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         on_failure: A ``FailurePolicy``, or a mapping from exception classes to policies. The
             default is ``FailurePolicy.stop()``.
         bulk_size: Pass the handler a list of up to this many records, 1 to 10,000.
+        unique_keys: Pass at most one record per key in a bulk call. This keeps the order when the
+            handler raises ``PartialFailure``.
         key: A function that returns a record's order key, such as an ID from its payload. Records
             are then ordered and parked by partition key and order key together.
         margin_ms: How long before the function's timeout to stop starting records. The default is
             a tenth of the remaining time, from 500 to 5,000.
+        interrupt_on_timeout: In Lambda, interrupt a call that is still running shortly before the
+            timeout, instead of letting the process end. This can leave a transaction half done.
         latency_metric: Publish ``ArrivalToHandlerLatency``. The default is the environment variable
             ``LATENCY_METRIC``.
         log_keys: Include partition keys in the failure log.
@@ -104,8 +108,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         workers: int = 1,
         on_failure: OnFailure | None = None,
         bulk_size: int | None = None,
+        unique_keys: bool = False,
         key: Callable[[Record], object] | None = None,
         margin_ms: float | None = None,
+        interrupt_on_timeout: bool = False,
         latency_metric: bool | None = None,
         log_keys: bool = False,
         error_messages: bool = True,
@@ -124,33 +130,32 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         check_key_function(key)
         if latency_metric is None:
             latency_metric = env_flag(os.environ, "LATENCY_METRIC")
+        self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
         self._runner = Runner(
             workers=check_integer("workers", workers, 1, MAX_WORKERS),
             margin_ms=None if margin_ms is None else check_number("margin_ms", margin_ms),
             policies=policies_of(on_failure, error_messages),
             bulk_size=bulk_size,
+            unique_keys=unique_keys,
             key=key,
             model=model,
             latency_metric=latency_metric,
             clock=clock if clock is not None else SystemClock(),
             draw=draw,
+            interrupt_on_timeout=interrupt_on_timeout,
+            logger=self._failure_logger,
         )
         self.model: Any = model
         self.logger: Any = None if logger is None else HookLogger(logger)
         self._log_keys = log_keys
-        self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
         self._redrives = Redrives(self._runner, self._failure_logger, lambda: self.metrics)
         self._entrypoint = Entrypoint(
             self._runner, self._redrives, self._local, self._failure_logger
         )
-        self.metrics: BatchMetrics | None = None
+        self.metrics: BatchMetrics | None = _metrics_of(self.lot, latency_metric)
         """Publishes the metrics of each batch. Set with a parking lot or a latency metric."""
-        if (lot := self._runner.policies.lot) is not None:
-            self.metrics = BatchMetrics(lot.consumer)
-            lot.open()  # during initialization, not in the first invocation
-        elif latency_metric:
-            function = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", "default")
-            self.metrics = BatchMetrics(os.environ.get("PARKING_CONSUMER") or function)
+        if self.lot is not None:
+            self.lot.open()  # during initialization, not in the first invocation
 
     def entrypoint(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Make redrives safe for a Lambda function. Use it as the outermost decorator.
@@ -301,7 +306,9 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
     ) -> RedriveBatch:
         invocation = self._local.invocation
         handler, context = invocation.handler, invocation.lambda_context
-        batch = self._runner.run_redriven(records, handler, context, run.may_start, source)
+        batch = self._runner.run_redriven(
+            records, handler, context, run.may_start, source, on_timeout=run.note_timeout
+        )
         outcome = batch.outcome()
         log_recovered(self._failure_logger, outcome)
         if source is not None:
@@ -326,3 +333,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
 _NO_BATCH = BatchOutcome(0, 0, 0, 0, (), 0, 0, (), None, False, None, None, None)
 """The outcome of a redrive request, which contains no records from the stream."""
+
+
+def _metrics_of(lot: ParkingLot | None, latency_metric: bool) -> BatchMetrics | None:
+    if lot is not None:
+        return BatchMetrics(lot.consumer)
+    function = os.environ.get("AWS_LAMBDA_FUNCTION_NAME", "default")
+    return BatchMetrics(os.environ.get("PARKING_CONSUMER") or function) if latency_metric else None

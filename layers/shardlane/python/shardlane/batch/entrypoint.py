@@ -86,14 +86,15 @@ class Entrypoint:
             def bound(event: Any, context: Any) -> Any:
                 return function(event, context, *args, **kwargs)
 
-            if is_redrive(event):
-                if inner_lot and not self._lot:
+            with self._runner.invocation(context):
+                if is_redrive(event):
+                    if inner_lot and not self._lot:
+                        return bound(event, context)
+                    run = self._redrives.open(event["Records"], context)
+                    return self._replay(run, bound, context, is_first_call=True)
+                if _calls.get() and self._is_stacked(event, context):
                     return bound(event, context)
-                run = self._redrives.open(event["Records"], context)
-                return self._replay(run, bound, context, is_first_call=True)
-            if _calls.get() and self._is_stacked(event, context):
-                return bound(event, context)
-            return self._deliver(bound, event, context)
+                return self._deliver(bound, event, context)
 
         setattr(lambda_handler, _LOT_ATTRIBUTE, self._lot or inner_lot)
         return lambda_handler
