@@ -11,6 +11,7 @@ from shardlane_cli.main import parser as shardlane_parser
 from shardlane_lab.cli.main import parser as lab_parser
 
 PAGE = Path(__file__).parents[1] / "docs/reference/cli.md"
+END = "<!-- End of the generated text. -->"
 INTRODUCTION = """\
 # Command line reference
 
@@ -18,7 +19,7 @@ INTRODUCTION = """\
 
 Every command accepts `--help`. The exit code is 0 on success, 1 when a command reports a finding or
 incomplete work, 2 for invalid input or another error, and 130 after Ctrl+C. For the encodings and
-size limits of files, see [Input files](input-files.md).
+size limits of files, see [Input files](#input-files).
 """
 
 
@@ -30,7 +31,8 @@ def page() -> str:
         for listed in _subcommands(top)._choices_actions:
             command = _subcommands(make_parser(listed.dest)).choices[listed.dest]
             sections.append("\n".join(_section(command, listed.help or "")) + "\n")
-    return "\n".join(sections)
+    current = PAGE.read_text(encoding="utf-8")
+    return "\n".join([*sections, current[current.index(END) :]])
 
 
 def _subcommands(

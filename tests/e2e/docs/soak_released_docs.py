@@ -23,7 +23,7 @@ PAGES = {
     f"{release}:{page.relative_to(folder)}": blocks
     for release in RELEASES
     for folder in [checkout(release)]
-    for page in [folder / "README.md", *sorted(folder.glob("docs/*.md"))]
+    for page in [folder / "README.md", *sorted(folder.glob("docs/**/*.md"))]
     if (blocks := [each for each in blocks_of(page, folder) if each.is_shell])
 }
 
@@ -32,9 +32,9 @@ PAGES = {
 def test_shell_blocks(page):
     shutil.rmtree(ROOT / "out/docs", ignore_errors=True)
     for block in PAGES[page]:
-        if block.tag == "aws":
+        if block.tag in ("aws", "manual"):
             check(block.text.replace("…", ""))
-    runnable = [each for each in PAGES[page] if each.tag != "aws"]
+    runnable = [each for each in PAGES[page] if each.tag not in ("aws", "manual")]
     if "tutorial" in page:
         output = works(story(runnable), page)
         billed = re.findall(r"^(?:billing|keyed)  billed (\d)", output, re.MULTILINE)

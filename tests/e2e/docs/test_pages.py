@@ -70,6 +70,13 @@ def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
     assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
 
 
+def test_the_readme_lists_every_page_of_the_site():
+    site = set(re.findall(r": (\S+/\S+\.md)", (ROOT / "mkdocs.yml").read_text("utf-8")))
+    assert site == set(
+        re.findall(r"\(docs/(\S+?/\S+?\.md)\)", (ROOT / "README.md").read_text("utf-8"))
+    )
+
+
 @pytest.mark.parametrize("page", pages(ROOT), ids=lambda page: page.name)
 def test_links_to_files_lead_somewhere(page: Path) -> None:
     for match in LINK.finditer(page.read_text(encoding="utf-8")):

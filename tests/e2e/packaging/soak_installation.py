@@ -27,6 +27,9 @@ def test_the_demo_and_the_example_work_without_a_clone(install, source, wheels, 
     scripts = tmp_path / "env/bin"
     packages = (f"shardlane[cli,cdk] @ {library}", f"shardlane-lab[lab] @ {lab}", "pytest")
     assert install(scripts / "python", packages)
+    if source == "wheel":  # As on macOS, where awslambdaric has no native module.
+        for native in tmp_path.glob("env/lib/*/site-packages/runtime_client*.so"):
+            native.unlink()
 
     def user_runs(command, folder):
         return run(*command.split(), folder=folder, PATH=f"{scripts}:{os.environ['PATH']}")

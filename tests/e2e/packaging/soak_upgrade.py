@@ -7,9 +7,8 @@ import pytest
 
 from shardlane import __version__
 from tests.e2e.packaging.test_wheels import ROOT, run
+from tests.support.releases import RELEASES
 from tools.install import with_pip, with_uv
-
-RELEASES = sorted(each.stem for each in (ROOT / "tools/released").glob("*.txt"))
 
 
 @pytest.mark.parametrize("install", [with_uv, with_pip])

@@ -2,6 +2,9 @@
 
 K02, K10 and K23 are in test_local_stack.py; K03 to K05, K21 and K22 in test_lambda_api.py. K16 does
 not apply: it takes a custom runtime, and the local Lambda runs Python's, which always sends a body.
+
+The recordings are LocalStack's (Apache-2.0); see "Recorded AWS responses" in
+docs/lab/local-kinesis.md.
 """
 
 from __future__ import annotations

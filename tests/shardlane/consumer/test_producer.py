@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from random import Random
@@ -290,8 +289,7 @@ def test_the_backoff_sets_the_delay_between_attempts():
     assert times[1] - times[0] == pytest.approx(60 * Random(1).random(), abs=0.1)
 
 
-def test_the_old_import_path_warns(monkeypatch):
-    monkeypatch.delitem(sys.modules, "shardlane.producer", raising=False)
-    with pytest.warns(DeprecationWarning, match="shardlane.consumer"):
-        from shardlane.producer import Producer as Old
-    assert Old is Producer
+def test_both_import_paths_give_the_same_producer():
+    from shardlane import producer
+
+    assert producer.Producer is Producer

@@ -1,10 +1,7 @@
-"""Deprecated import path: import these names from ``shardlane.consumer``."""
+"""Writes records to a stream, in order for each partition key."""
 
 from __future__ import annotations
 
 from shardlane.consumer.producer import Acknowledged, Outgoing, Producer, Report, Unsent
-from shardlane.deprecation import warn_deprecated
 
 __all__ = ["Acknowledged", "Outgoing", "Producer", "Report", "Unsent"]
-
-warn_deprecated("shardlane.producer", "shardlane.consumer")

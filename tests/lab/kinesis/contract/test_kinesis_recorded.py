@@ -1,6 +1,9 @@
 """What the real service answered, case by case: ``A01`` … are the recorded calls of its API.
 
 Those that speak of CBOR stand in ``test_kinesis_wire``.
+
+The recordings are LocalStack's (Apache-2.0); see "Recorded AWS responses" in
+docs/lab/local-kinesis.md.
 """
 
 from __future__ import annotations
