@@ -468,7 +468,7 @@ async def test_a_redrive_with_a_timeout_cancels_a_hanging_handler(stage, batches
     running = start(fail_then_hang, on_failure=park(lot, 1))
     await asyncio.sleep(2)
     (result,) = (await asyncio.wait_for(running.redrive(["alice"], timeout_s=5), 6)).values()
-    assert result.reason == "TimeoutError: the handler took more than 5 s"
+    assert result.reason == "HandlerTimeout: the handler took more than 5 s"
     assert parked(store, "alice") == [b"1"]
     await running.redrive(["alice"])
     assert not store.keys("app")

@@ -17,7 +17,7 @@ from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.stall import HANGING_AFTER_S
 from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.threads import Signal, loop_caller
-from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
 from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.operations import iter_keys
 from shardlane.parking.redrive import Redrive, Redriven
@@ -259,7 +259,7 @@ class Redriver:
                 self.channel.close(shard, lost=True)
                 if (running := shard.oldest) is not None:
                     message = f"the handler took more than {self._timeout_s:g} s"
-                    self._errors[shard][running] = TimeoutError(message)
+                    self._errors[shard][running] = HandlerTimeout(message)
                 self.cancel_handlers(shard)
 
 

@@ -46,6 +46,7 @@ class EarlyRetries:
     Args:
         recovered: The last success of each class whose round is not suspended. It is updated in
             place, and the caller saves it.
+        stream, key_filter: As in ``Redrive``. A run must not use up probes that it cannot try.
     """
 
     def __init__(
@@ -54,9 +55,10 @@ class EarlyRetries:
         now_ms: Callable[[], float],
         recovered: dict[str, float],
         stream: str | None,
+        key_filter: Callable[[ParkedKey], bool],
     ) -> None:
         self._lot, self._now_ms, self._recovered = lot, now_ms, recovered
-        self._stream = stream
+        self._stream, self._key_filter = stream, key_filter
         self._item = f"{lot.consumer}#early#{stream or ''}"
         self._minute = int(now_ms() // MINUTE_MS)
         self._waiting: defaultdict[str, dict[str, ParkedKey]] = defaultdict(dict)
@@ -73,7 +75,7 @@ class EarlyRetries:
     def wants(self, key: ParkedKey) -> bool:
         """Return whether a key that is not due is part of a round. Otherwise it may be probed."""
         is_foreign = self._stream is not None and key.stream not in ("", self._stream)
-        if is_foreign or not key.may_retry_early(self._now_ms()):
+        if is_foreign or not (key.may_retry_early(self._now_ms()) and self._key_filter(key)):
             return False
         name = key.error_class
         if name in self._recovered and self._is_in_round(key):

@@ -119,7 +119,7 @@ class HeldKeys:
             return self._requested
         if self._selection is None:
             self._selection = Selection(
-                self.lot, self.timer.now_ms, self.timer.budget_s, self.stream
+                self.lot, self.timer.now_ms, self.timer.budget_s, self.stream, self.key_filter
             )
         if self.hashes is None:
             # Slow probes must not use up the time of the suspects, which are due.

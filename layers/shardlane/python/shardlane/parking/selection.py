@@ -101,6 +101,7 @@ class Selection:
         now_ms: Callable[[], float],
         budget_s: float = math.inf,
         stream: str | None = None,
+        key_filter: Callable[[ParkedKey], bool] = lambda key: True,
     ) -> None:
         self._lot, self._now_ms = lot, now_ms
         first = lot.first_page(PAGE_KEYS)
@@ -113,7 +114,7 @@ class Selection:
         state.hints_first = not state.hints_first
         self._state = state if self._is_large else SweepState(recovered=state.recovered)
         self._chosen: set[str] = set()
-        self._early = EarlyRetries(lot, now_ms, self._state.recovered, stream)
+        self._early = EarlyRetries(lot, now_ms, self._state.recovered, stream, key_filter)
         self._attempts: dict[str, Attempt] = {}
         """The chosen keys that are not due."""
         self._probes: list[ParkedKey] | None = None

@@ -1,0 +1,44 @@
+import pytest
+
+from shardlane.errors import StoreUnavailable
+from shardlane.parking.stores import key_hash
+from shardlane_lab.incidents.environment import ExecutionEnvironment
+from shardlane_lab.incidents.table import SimulatedTable
+from shardlane_lab.virtual_time import run_virtual
+from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
+
+
+def test_one_key_accepts_500_small_records_per_second():
+    table = SimulatedTable()
+
+    def park(now_s, first, key="alice"):
+        records = [parked(first + offset, key) for offset in range(50)]
+        table.request(now_s, "park_behind", CONSUMER, key_hash(key), records)
+
+    for key in ("alice", "bob"):
+        table.request(0, "park_first", parked_key(key), parked(0, key))
+    for first in range(1, 501, 50):
+        park(1, first)
+    with pytest.raises(StoreUnavailable):
+        park(1.9, 501)
+    assert table.store.depth(CONSUMER, ALICE) == 501
+    park(1.9, 1, "bob")
+    park(2, 501)
+
+
+def test_all_keys_share_3000_lookups_per_second():
+    table, hashes = SimulatedTable(), [key_hash(str(number)) for number in range(100)]
+    for _ in range(30):
+        table.request(0, "find_keys", CONSUMER, hashes)
+    with pytest.raises(StoreUnavailable):
+        table.request(0, "keys", CONSUMER)
+
+
+def test_overlapping_steps_take_the_time_of_the_busiest_thread():
+    async def main():
+        environment = ExecutionEnvironment(30)
+        steps = [lambda: environment.sleep_s(1)] * 5
+        await environment.invoke(lambda: environment.overlap(steps, 2))
+        return environment.monotonic_s()
+
+    assert run_virtual(main()) == 3
