@@ -16,6 +16,7 @@ from botocore.config import Config
 
 from shardlane.errors import ParkingError, ShardlaneError
 from shardlane.record import OURS, RawRecord
+from shardlane_cli.concurrency import THREADS
 from shardlane_cli.text import option_words
 
 T = TypeVar("T")
@@ -62,7 +63,11 @@ class Clients:
         at = (service, answer_within_s)
         if at not in self._made:
             config = (
-                Config(connect_timeout=5, retries={"mode": "standard", "max_attempts": 3})
+                Config(
+                    connect_timeout=5,
+                    retries={"mode": "standard", "max_attempts": 3},
+                    max_pool_connections=2 * THREADS,
+                )
                 if answer_within_s is None
                 else Config(read_timeout=answer_within_s, retries={"total_max_attempts": 1})
             )

@@ -10,7 +10,7 @@ from botocore.exceptions import ClientError
 
 from shardlane import FailurePolicy, ParkingLot, Record
 from shardlane.clock import SystemClock
-from shardlane.errors import ShardlaneError
+from shardlane.deprecation import warn_deprecated
 from shardlane.parking.redrive import Redrive
 from shardlane.policy import Policies
 from shardlane.record import OURS
@@ -24,7 +24,7 @@ _FLAGS: dict[str, dict[str, dict[str, Any]]] = {
         "--redrive": {"note": "use `shardlane redrive --all` instead", "nargs": 0},
     },
     "peek": {"--shard": {"note": "omit it, because the sequence number identifies the shard"}},
-    "redrive": {"--bucket": _BUCKET, "--reason": {"note": "use --skip-first REASON instead"}},
+    "redrive": {"--bucket": _BUCKET},
     "why": {"--bucket": _BUCKET},
 }
 
@@ -47,10 +47,11 @@ def add_flags(parser: argparse.ArgumentParser, command: str) -> None:
 
 def apply_skip_reason(given: argparse.Namespace) -> None:
     """Translates ``--skip-first --reason TEXT`` to ``--skip-first TEXT``."""
-    if given.reason is not None:
-        if given.skip_first is None:
-            raise ShardlaneError("--reason requires --skip-first; it does not select keys")
-        given.skip_first = given.skip_first or given.reason
+    if given.reason and given.skip_first is not None and (given.key or given.key_hash):
+        warn_deprecated(
+            "shardlane redrive --skip-first --reason", note="use --skip-first REASON instead"
+        )
+        given.skip_first, given.reason = given.skip_first or given.reason[-1], None
 
 
 def needs_old_protocol(error: FunctionFailed) -> bool:

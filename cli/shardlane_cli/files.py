@@ -69,13 +69,16 @@ def read_text(path: FilePath, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
     return decode(read_bytes(path, max_bytes=max_bytes), path)
 
 
-def decode(data: bytes, path: FilePath) -> str:
-    """Decodes the content of ``path`` as ``read_text`` does."""
+def decode(data: bytes, path: FilePath, *, newline: str | None = "\n") -> str:
+    """Decodes ``data`` as ``read_text`` does. ``newline=None`` keeps line endings."""
     try:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
         raise _undecodable(path, error, 1) from error
-    return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+    text = text.lstrip("\ufeff")
+    if newline is None:
+        return text
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\n", newline)
 
 
 @contextmanager
@@ -193,7 +196,7 @@ def line_nested_too_deeply(text: str) -> int | None:
 
 
 def read_lines(
-    path: FilePath, *, max_bytes: int = MAX_JSON_LINES_BYTES
+    path: FilePath, *, max_bytes: int = MAX_JSON_LINES_BYTES, max_line_bytes: int = MAX_TEXT_BYTES
 ) -> Iterator[tuple[int, str]]:
     """Streams ``(line number, line)``. Every line ends with ``\\n``, except perhaps the last."""
     with _opened(path, max_bytes) as file:
@@ -201,11 +204,11 @@ def read_lines(
         text = io.TextIOWrapper(file, encoding)
         number = size = 0
         try:
-            while line := text.readline(MAX_TEXT_BYTES + 1):
+            while line := text.readline(max_line_bytes + 1):
                 number, size = number + 1, size + len(line)
                 _check_size(path, size, max_bytes)
-                if len(line) > MAX_TEXT_BYTES:
-                    problem = f"the line is longer than the limit of {MAX_TEXT_BYTES // MIB} MiB"
+                if len(line) > max_line_bytes:
+                    problem = f"the line is longer than the limit of {max_line_bytes // MIB} MiB"
                     raise InputError(path, problem, number)
                 yield number, line.lstrip("\ufeff")
         except UnicodeDecodeError as error:

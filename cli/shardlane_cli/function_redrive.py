@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,7 +16,7 @@ from shardlane.parking.stores import ParkedKey
 from shardlane_cli import compat
 from shardlane_cli.aws import Clients, FunctionFailed, code_of, invoke, redrive_report
 from shardlane_cli.lot import Lot
-from shardlane_cli.terminal import Progress, counted, wrapped
+from shardlane_cli.terminal import wrapped
 
 MAX_STALLS = 3
 """Consecutive invocations without progress, after which the remaining keys are reported."""
@@ -27,7 +27,8 @@ THROTTLE_WAITS_S = (1, 2, 4, 8, 16)
 class KeyResult:
     key: ParkedKey
     end: str
-    """A value of the library's ``End``, or ``due`` or ``error``."""
+    """A value of the library's ``End``, ``due`` or ``error``. A key that the consumer redrove by
+    itself is ``gone`` or ``retried``."""
     handled: int = 0
     skipped: int = 0
     reason: str = ""
@@ -37,19 +38,25 @@ class KeyResult:
 
 class FunctionRedrive:
     def __init__(
-        self, clients: Clients, lot: Lot, function: str, skip_rev: str | None = None
+        self,
+        clients: Clients,
+        lot: Lot,
+        function: str,
+        skip_rev: str | None,
+        on_handled: Callable[[int], None],
     ) -> None:
-        """``skip_rev`` identifies the only record that a skip may delete."""
-        self._skip_rev = skip_rev
+        """``skip_rev`` identifies the only record that a skip may delete. ``on_handled`` receives
+        the number of records that each invocation handled."""
+        self._skip_rev, self._on_handled = skip_rev, on_handled
         self._clients, self._lot, self._function = clients, lot, function
         self._uses_old_protocol = False
 
     def redrive(self, keys: Sequence[ParkedKey], skip_first: str) -> Iterator[KeyResult]:
         """Yields one result per key. A function that runs out of time is invoked again."""
         pending = {key.key_hash: KeyResult(key, "error") for key in keys}
-        head, progress = self._lot.head(keys[0]), Progress()
+        head = self._lot.head(keys[0])
         source = {"source_arn": head.source_arn} if head and head.source_arn else {}
-        stalls, handled, error = 0, 0, ""
+        stalls, error = 0, ""
         while pending and stalls < MAX_STALLS:
             report = self._request(list(pending), skip_first, source)
             stalls, error = stalls + 1, report.get("error", "")
@@ -57,7 +64,6 @@ class FunctionRedrive:
                 result = pending.pop(hash_)
                 result.handled += outcome["handled"]
                 result.skipped += outcome["skipped"]
-                handled += outcome["handled"]
                 skip_first = "" if outcome["skipped"] else skip_first
                 if outcome["handled"] or outcome["skipped"] or outcome["end"] != "no time":
                     stalls = 0
@@ -70,14 +76,11 @@ class FunctionRedrive:
                         outcome["at"],
                     )
                     yield result
+            self._on_handled(sum(each["handled"] for each in report["keys"].values()))
             if error and len(keys) == 1:
                 break  # release 1c19683 would delete a second record if a skip were repeated
             if error:
                 print(wrapped(f"{self._function}: {error}"), file=sys.stderr)
-            elif pending:
-                progress.update(
-                    f"{counted(handled, 'record')} handled; invoking the function again"
-                )
         for result in pending.values():
             result.reason = error or "the function made no progress; increase its timeout"
             yield result

@@ -1,18 +1,20 @@
-"""Locates the parking lot and the key that a command's options refer to."""
+"""Locates the parking lot that a command's options refer to."""
 
 from __future__ import annotations
 
 import argparse
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TypeVar
 
 from shardlane.errors import ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
-from shardlane.parking.stores import Parked, ParkedKey, key_hash
+from shardlane.parking.stores import Parked, ParkedKey
 from shardlane_cli.aws import Clients, account_words, add_account
 from shardlane_cli.mappings import variables_of
+from shardlane_cli.terminal import wrapped
 from shardlane_cli.text import option_words, shell_command
 
 T = TypeVar("T")
@@ -20,19 +22,6 @@ T = TypeVar("T")
 MIN_HASH_DIGITS = 6
 RECORDS_PER_QUERY = 100
 MAX_COUNTED_KEYS = 1000
-
-
-def add_key(group: argparse._MutuallyExclusiveGroup) -> None:
-    group.add_argument(
-        "--key",
-        metavar="KEY",
-        help="partition key; if the consumer derives keys from payloads, PARTITION_KEY#VALUE",
-    )
-    group.add_argument(
-        "--key-hash",
-        metavar="HEX",
-        help=f"the key's hash as `shardlane parked` shows it (at least {MIN_HASH_DIGITS} digits)",
-    )
 
 
 def add_lot(parser: argparse.ArgumentParser) -> None:
@@ -48,13 +37,9 @@ def add_lot(parser: argparse.ArgumentParser) -> None:
     add_account(parser)
 
 
-def has_key(given: argparse.Namespace) -> bool:
-    return given.key is not None or given.key_hash is not None
-
-
 def suggestion(given: argparse.Namespace, command: str, *words: str) -> str:
-    """Formats another command for the same account, parking lot and key."""
-    names = ("function", "table", "consumer", "key", "key_hash")
+    """Formats another command for the same account and parking lot."""
+    names = ("function", "table", "consumer")
     options = option_words(**{name: getattr(given, name) for name in names})
     return shell_command(["shardlane", command, *options, *account_words(given), *words])
 
@@ -88,21 +73,18 @@ class Lot:
                 "creates the parking lot, specify --table and --consumer. If it does not park "
                 "records, use `shardlane stuck`"
             )
+        self.table_name = self.table.rpartition("/")[2]
+        self._may_be_misspelled = self.consumer != variables.get("PARKING_CONSUMER")
         self.store = DynamoDBParkingStore(self.table, client=clients("dynamodb"), s3=clients("s3"))
 
-    def find(self, given: argparse.Namespace) -> ParkedKey | None:
-        """Returns the key that ``--key`` or ``--key-hash`` selects, if it is parked."""
-        if given.key is not None:
-            return self.store.key(self.consumer, key_hash(given.key))
-        prefix = hash_prefix("--key-hash", given.key_hash)
+    def key_with_prefix(self, prefix: str) -> ParkedKey | None:
+        """Returns the parked key whose hash starts with ``prefix``."""
         # A prefix sorts before the hashes that start with it, but a complete hash does not.
         candidates = self.store.keys(self.consumer, limit=2, after=prefix[:63])
         found = [each for each in candidates if each.key_hash.startswith(prefix)]
-        if not found:
-            raise ShardlaneError(f"no parked key has a hash that starts with {prefix}")
         if len(found) > 1:
             raise ShardlaneError(f"several parked keys match {prefix}; specify more digits")
-        return found[0]
+        return found[0] if found else None
 
     def head(self, key: ParkedKey) -> Parked | None:
         return next(self.records(key, 1), None)
@@ -119,6 +101,16 @@ class Lot:
         while page := self.store.parked(self.consumer, key.key_hash, page_size, after=after):
             yield from page
             after = page[-1].place
+
+    def warn_if_unknown(self) -> None:
+        """Any consumer name is valid, so a misspelled one looks like an empty parking lot."""
+        store, name = self.store, self.consumer
+        if self._may_be_misspelled and not (store.keys(name, 1) or store.sweep_state(name)):
+            warning = (
+                f"Table {self.table} has no item for consumer {name!r}. If you expected parked "
+                "keys, check the spelling of --consumer."
+            )
+            print(wrapped(warning), file=sys.stderr)
 
     def not_parked(self, key: str | None) -> str:
         """Reports that ``key`` is not parked, and whether others are: it may be misspelled."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from importlib import import_module
+from types import ModuleType
 
 from shardlane import __version__
 from shardlane.deprecation import warn_deprecated
@@ -17,10 +18,20 @@ COMMANDS = {
     "parked": "list parked keys, or inspect and export the records of one key",
     "why": "check whether a key is parked, and show the error",
     "redrive": "retry or repair parked records, or resend discarded batches",
+    "export": "write the failing records of parked keys as JSON Lines",
+    "import": "replace parked payloads with those of a corrected export",
+    "skip": "back up and delete the failing records of parked keys",
+    "erase": "delete all parked records of a key, without a backup",
     "lint": "check event source mappings for risky settings",
     "consume": "run a handler as a long-running stream consumer",
 }
 """Each is a module of this package with ``add_arguments(parser)`` and ``execute(arguments)``."""
+_MODULES = {
+    "export": "repair.export",
+    "import": "repair.corrections",
+    "skip": "repair.skip",
+    "erase": "repair.erase",
+}
 EXTRA = ("boto3", "botocore", "rich", "yaml")
 
 
@@ -35,8 +46,12 @@ def parser(command: str | None) -> Parser:
     for name, purpose in COMMANDS.items():
         one = commands.add_parser(name, help=purpose)
         if name == command:
-            import_module(f"shardlane_cli.{name}").add_arguments(one)
+            _module(name).add_arguments(one)
     return top
+
+
+def _module(command: str) -> ModuleType:
+    return import_module(f"shardlane_cli.{_MODULES.get(command, command)}")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -55,7 +70,7 @@ def _execute(arguments: list[str]) -> int:
             return 0
         for flag, note in getattr(given, "deprecated", {}).items():
             warn_deprecated(f"shardlane {given.command} {flag}", note=note)
-        return int(import_module(f"shardlane_cli.{given.command}").execute(given))
+        return int(_module(given.command).execute(given))
     except ModuleNotFoundError as error:
         if error.name not in EXTRA:
             raise

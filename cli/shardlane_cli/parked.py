@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import redirect_stdout
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.aws import account
-from shardlane_cli.lot import Lot, add_key, add_lot, has_key
+from shardlane_cli.lot import Lot, add_lot
 from shardlane_cli.orphans import sweep
 from shardlane_cli.parked_keys import KEYS_PER_PAGE, SAMPLE_KEYS, show_keys
 from shardlane_cli.parked_records import RECORDS_PER_PAGE, explain, export, show_json
+from shardlane_cli.selection import Selection, add_selection
 from shardlane_cli.terminal import whole_number
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "List a consumer's parked keys, with a summary by failure reason. With --key or "
+        "List a consumer's parked keys, with a summary by current error. With one --key or "
         "--key-hash, show that key's traceback and records. Payloads are printed only with "
         "--payload or --event."
     )
-    selection = parser.add_mutually_exclusive_group()
-    add_key(selection)
-    selection.add_argument(
+    parser.add_argument(
         "--sweep",
         action="store_true",
         help="delete S3 payloads, written by an earlier release, that no parked record refers to",
@@ -43,8 +43,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         f"{RECORDS_PER_PAGE} records; 1 with --event; all with --json)",
     )
     parser.add_argument("--json", action="store_true", help="print the keys or records as JSON")
+    add_selection(parser)
     add = parser.add_argument_group("listing keys").add_argument
-    add("--reason", metavar="TEXT", help="list only keys whose original error contains TEXT")
     add("--after", metavar="HEX", help="start after this key hash, to get the next page")
     add(
         "--full-summary",
@@ -61,36 +61,45 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def execute(given: argparse.Namespace) -> int:
-    if (given.payload or given.event) and not has_key(given):
-        raise ShardlaneError("--payload and --event require --key or --key-hash")
-    if (given.reason or given.after or given.full_summary) and (has_key(given) or given.sweep):
-        raise ShardlaneError("--reason, --after and --full-summary apply only to the list of keys")
+    selection = Selection(given)
+    if (given.payload or given.event) and not selection.is_one_key:
+        raise ShardlaneError(
+            "--payload and --event require --key or --key-hash for one key. For several keys, use "
+            "`shardlane export`"
+        )
+    if (given.after or given.full_summary) and (selection.is_one_key or given.sweep):
+        raise ShardlaneError("--after and --full-summary apply only to the list of keys")
+    if given.sweep and selection.is_given:
+        raise ShardlaneError("--sweep cannot be combined with a selection of keys")
     with account(given) as clients:
         lot = Lot(clients, given)
-        if has_key(given):
-            return _show_key(lot, given)
+        if selection.is_one_key:
+            return _show_key(lot, selection, given)
         if given.sweep:
             sweep(lot, clients, given)
         else:
-            show_keys(lot, given)
+            show_keys(lot, selection, given)
     return 0
 
 
-def _show_key(lot: Lot, given: argparse.Namespace) -> int:
-    key = lot.find(given)
-    if given.event or (given.payload and not given.json):
-        records = list(lot.records(key, given.limit or 1)) if key else []
+def _show_key(lot: Lot, selection: Selection, given: argparse.Namespace) -> int:
+    is_export = given.event or (given.payload and not given.json)
+    if (key := selection.one(lot)) is None:
+        if given.json and not is_export:
+            print("[]")
+            lot.warn_if_unknown()
+        else:
+            with redirect_stdout(sys.stderr if is_export else sys.stdout):
+                selection.report_nothing(lot)
+        return 1 if is_export else 0
+    if is_export:
+        records = list(lot.records(key, given.limit or 1))
         if not records:
-            print(
-                "The key has no records left." if key else lot.not_parked(given.key),
-                file=sys.stderr,
-            )
+            print("The key has no records left.", file=sys.stderr)
             return 1
         export(lot, records, as_event=given.event)
     elif given.json:
-        show_json(lot, lot.records(key, given.limit) if key else (), with_payload=given.payload)
-    elif key:
-        explain(lot, key, given, given.limit or RECORDS_PER_PAGE)
+        show_json(lot, lot.records(key, given.limit), with_payload=given.payload)
     else:
-        print(lot.not_parked(given.key))
+        explain(lot, key, given, given.limit or RECORDS_PER_PAGE)
     return 0

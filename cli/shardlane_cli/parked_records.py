@@ -15,8 +15,16 @@ from shardlane.parking.operations import export_event, read_payload
 from shardlane.parking.stores import Parked, ParkedKey
 from shardlane_cli.lot import Lot, position, suggestion
 from shardlane_cli.payloads import payload_text
-from shardlane_cli.terminal import counted, duration, moment, print_json_list, shown_key, wrapped
-from shardlane_cli.text import printable
+from shardlane_cli.terminal import (
+    HASH_DIGITS,
+    counted,
+    duration,
+    moment,
+    print_json_list,
+    shown_key,
+    wrapped,
+)
+from shardlane_cli.text import option_words, printable
 
 RECORDS_PER_PAGE = 5
 _JSON_FIELDS = (
@@ -59,11 +67,15 @@ def explain(lot: Lot, key: ParkedKey, given: argparse.Namespace, limit: int) -> 
         )
         if record.replaced_ms:
             print(f"    payload replaced {moment(record.replaced_ms)}")
-    replace = ("--replace-first", "payload.json", "--sequence", position(head))
+    if key.key in (given.key or ()):
+        words = option_words(key=key.key)
+    else:
+        words = option_words(key_hash=key.key_hash[:HASH_DIGITS])
+    replace = (*words, "--replace-first", "payload.json", "--sequence", position(head))
     print("\nSave the first record's payload (or use --event to export a test event):")
-    print(f"{suggestion(given, 'parked', '--payload')} > payload.json")
+    print(f"{suggestion(given, 'parked', *words, '--payload')} > payload.json")
     print(f"After correcting the payload:\n{suggestion(given, 'redrive', *replace)}")
-    print(f"After fixing the handler:\n{suggestion(given, 'redrive')}")
+    print(f"After fixing the handler:\n{suggestion(given, 'redrive', *words)}")
 
 
 def _print_error(label: str, reason: str, traceback: str) -> None:

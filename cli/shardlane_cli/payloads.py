@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from contextlib import suppress
 
 from shardlane.aggregate import unpack
-from shardlane_cli.files import MAX_DEPTH, InputError, line_nested_too_deeply, parse_json
+from shardlane_cli.files import MAX_DEPTH, MIB, InputError, line_nested_too_deeply, parse_json
 from shardlane_cli.text import printable
 
+MAX_PAYLOAD_BYTES = 10 * MIB
+"""The largest record that Kinesis accepts."""
 _JSON_TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", type(None): "null"}
 
 
@@ -30,6 +33,17 @@ def kind_of(data: bytes) -> str:
         return _kind_of_other(data)
     suffixes = {"utf-8": "", "utf-8-sig": " with a byte order mark"}
     return kind + suffixes.get(encoding, f" in {encoding.upper()}")
+
+
+def is_json_document(data: bytes) -> bool:
+    return kind_of(data).startswith(("JSON object", "JSON array"))
+
+
+def is_plain_text(data: bytes) -> bool:
+    """Returns whether the data is UTF-8 without control characters other than tabs and newlines."""
+    with suppress(UnicodeDecodeError):
+        return re.fullmatch(r"[^\x00-\x08\x0b\x0c\x0e-\x1f]+", data.decode()) is not None
+    return False
 
 
 def _kind_of_other(data: bytes) -> str:

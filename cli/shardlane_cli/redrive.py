@@ -3,34 +3,22 @@
 from __future__ import annotations
 
 import argparse
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 from shardlane.errors import ShardlaneError
-from shardlane.parking.operations import iter_keys, make_due
+from shardlane.parking.operations import iter_keys
 from shardlane.parking.stores import ParkedKey
 from shardlane_cli import compat
 from shardlane_cli.aws import Clients, account
-from shardlane_cli.function_redrive import FunctionRedrive, KeyResult
-from shardlane_cli.lot import Lot, add_key, add_lot, batched, has_key, position
+from shardlane_cli.concurrency import concurrently
+from shardlane_cli.key_redrive import MAX_LISTED_KEYS, KeyRedrive, add_wait
+from shardlane_cli.lot import Lot, add_lot, position
 from shardlane_cli.on_failure import send_again
-from shardlane_cli.replacement import BUSY_WAITS_S, replace_payload
-from shardlane_cli.terminal import Progress, agreed, counted, shown_key, wrapped
+from shardlane_cli.repair.first_record import FirstRecord
+from shardlane_cli.selection import OPTIONS, Selection, add_selection
+from shardlane_cli.terminal import add_confirmation, agreed, counted, shown_key, wrapped
 from shardlane_cli.text import printable
-
-MAX_LISTED_KEYS = 100
-"""Up to this many keys each get an invocation and a line. More are redriven in batches of this
-size, and only failures are listed."""
-_STATES = {
-    "lifted": "no longer parked",
-    "not parked": "not parked",
-    "due": "scheduled for the consumer's next redrive",
-    "failed": "still parked",
-    "not held": "still parked (held by another redrive)",
-    "error": "not completed",
-}
-_SUCCESSES = ("lifted", "not parked", "due")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,21 +29,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "discarded; those records are processed out of order. Asks for confirmation. Exits with 1 "
         "if a key or message was not completed."
     )
-    selection = parser.add_mutually_exclusive_group(required=True)
-    add_key(selection)
-    add = selection.add_argument
-    add("--all", action="store_true", help="redrive all of the consumer's parked keys")
+    add_confirmation(parser)
+    add_wait(parser)
+    add_selection(parser)
+    _add_repair_arguments(parser)
+    resending = parser.add_argument_group("resending discarded batches")
+    add = resending.add_mutually_exclusive_group().add_argument
     add("--from-s3", metavar="s3://BUCKET/PREFIX", help="resend from an S3 on-failure destination")
     add(
         "--from-sqs",
         metavar="QUEUE",
         help="resend from an SQS on-failure destination (name, URL or ARN)",
     )
-    add = parser.add_argument
-    add("--dry-run", action="store_true", help="show what would happen without changing anything")
-    add("--yes", action="store_true", help="skip the confirmation prompt")
-    _add_repair_arguments(parser)
-    add = parser.add_argument_group("resending discarded batches").add_argument
+    add = resending.add_argument
     add(
         "--journal",
         type=Path,
@@ -83,7 +69,7 @@ def _add_repair_arguments(parser: argparse.ArgumentParser) -> None:
         "--save-original",
         type=Path,
         metavar="FILE",
-        help="where to save the replaced payload (default: original-HASH-REVISION.bin)",
+        help="where to save the original payload (default: original-HASH-REVISION.bin)",
     )
     add(
         "--raw",
@@ -95,7 +81,7 @@ def _add_repair_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         const="",
         metavar="REASON",
-        help="delete the record permanently and log REASON; requires --function",
+        help="save the payload and delete the record; a function logs REASON",
     )
     add(
         "--sequence",
@@ -106,34 +92,44 @@ def _add_repair_arguments(parser: argparse.ArgumentParser) -> None:
 
 def execute(given: argparse.Namespace) -> int:
     compat.apply_skip_reason(given)
-    _validate(given)
+    selection = Selection(given)
+    _validate_repair(given, selection)
+    is_resend = given.from_s3 is not None or given.from_sqs is not None
+    if not is_resend:
+        selection.require(f"{OPTIONS}; or, for discarded batches, --from-s3 or --from-sqs")
+    elif selection.is_given:
+        raise ShardlaneError(f"--from-s3 and --from-sqs cannot be combined with {OPTIONS}")
     with account(given) as clients:
-        if given.from_s3 is not None or given.from_sqs is not None:
+        if is_resend:
             return send_again(given, clients)
-        lot = Lot(clients, given)
-        return _redrive_all(given, clients, lot) if given.all else _redrive_key(given, clients, lot)
+        redrive = _redrive_key if selection.is_one_key else _redrive_selection
+        return redrive(given, clients, Lot(clients, given), selection)
 
 
-def _validate(given: argparse.Namespace) -> None:
+def _validate_repair(given: argparse.Namespace, selection: Selection) -> None:
     for name in ("replace_first", "skip_first", "sequence"):
-        if getattr(given, name) is not None and not has_key(given):
-            raise ShardlaneError(f"--{name.replace('_', '-')} requires --key or --key-hash")
-    if given.replace_first is None and (given.raw or given.save_original):
-        raise ShardlaneError("--raw and --save-original require --replace-first")
+        if getattr(given, name) is not None and not selection.is_one_key:
+            raise ShardlaneError(
+                f"--{name.replace('_', '-')} requires --key or --key-hash for one key. For several "
+                "keys, use `shardlane skip`, or `shardlane export` and `shardlane import`"
+            )
+    if given.replace_first is None and given.raw:
+        raise ShardlaneError("--raw requires --replace-first")
+    if given.save_original and given.replace_first is None and given.skip_first is None:
+        raise ShardlaneError("--save-original requires --replace-first or --skip-first")
     if given.skip_first is None:
         return
     if given.replace_first is not None:
         raise ShardlaneError("specify either --replace-first or --skip-first")
     if not given.skip_first.strip():
         raise ShardlaneError("--skip-first requires a reason, because it deletes a record")
-    if given.function is None and not given.dry_run:
-        raise ShardlaneError("--skip-first requires --function")
 
 
-def _redrive_key(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
-    key = lot.find(given)
-    if key is None:
-        print(lot.not_parked(given.key))
+def _redrive_key(
+    given: argparse.Namespace, clients: Clients, lot: Lot, selection: Selection
+) -> int:
+    if (key := selection.one(lot)) is None:
+        selection.report_nothing(lot)
         return 0 if given.replace_first is None else 1
     head = lot.head(key)
     first = head and position(head)
@@ -142,108 +138,43 @@ def _redrive_key(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
             f"the key's first record is {first or 'gone'}, but --sequence is {given.sequence}. "
             "Nothing was changed"
         )
-    if given.replace_first is None:
-        proceed = _confirm(given, lot, [key], 1)
-    elif head is None:
+    if head is not None and (given.replace_first is not None or given.skip_first):
+        redrive = KeyRedrive(given, clients, lot, 1, lot.depth(key))
+        return FirstRecord(given, lot, key, head).repair(redrive)
+    if given.replace_first is not None:
         raise ShardlaneError("the key has no record left to replace")
+    return _confirm_and_run(given, clients, lot, [key], 1)
+
+
+def _redrive_selection(
+    given: argparse.Namespace, clients: Clients, lot: Lot, selection: Selection
+) -> int:
+    keys: Iterable[ParkedKey]
+    if selection.has_keys or selection.has_filters:
+        total = len(keys := list(selection.keys(lot)))
     else:
-        proceed = replace_payload(lot, head, given)
-    if not proceed:
-        return 0 if given.dry_run else 1
-    skip_rev = head.rev if head and given.skip_first else None
-    if given.skip_first and not ((now := lot.head(key)) and now.rev == skip_rev):
-        raise ShardlaneError("the key's first record changed in the meantime. Nothing was deleted")
-    (result,) = _results(given, clients, lot, [[key]], skip_rev)
-    if skip_rev and not result.skipped and result.end in ("lifted", "failed", "not parked"):
-        print("The key's first record changed in the meantime. Nothing was skipped.")
-    for wait_s in BUSY_WAITS_S:
-        # A skip is never repeated: the other redrive may have handled the record to be skipped.
-        if result.end == "not held" and not (given.skip_first or result.handled):
-            time.sleep(wait_s)
-            (result,) = _results(given, clients, lot, [[key]])
-    return _report([result], 1, in_clear=given.keys)
-
-
-def _redrive_all(given: argparse.Namespace, clients: Clients, lot: Lot) -> int:
-    keys = lot.store.keys(lot.consumer, limit=MAX_LISTED_KEYS + 1)
-    if not keys:
-        print(lot.not_parked(None))
+        keys, total = iter_keys(lot.store, lot.consumer), lot.store.count_keys(lot.consumer)
+    if not total:
+        selection.report_nothing(lot)
         return 0
-    if len(keys) <= MAX_LISTED_KEYS:
-        keys.sort(key=lambda each: each.since_ms)
-        total, batches = len(keys), batched(keys, 1)
-    else:
-        keys, total = [], lot.store.count_keys(lot.consumer)
-        batches = batched(iter_keys(lot.store, lot.consumer), MAX_LISTED_KEYS)
-    if not _confirm(given, lot, keys, total):
-        return 0 if given.dry_run else 1
-    return _report(_results(given, clients, lot, batches), total, in_clear=given.keys)
+    return _confirm_and_run(given, clients, lot, keys, total)
 
 
-def _confirm(given: argparse.Namespace, lot: Lot, listed: list[ParkedKey], total: int) -> bool:
-    depths = [lot.depth(each) for each in listed]
+def _confirm_and_run(
+    given: argparse.Namespace, clients: Clients, lot: Lot, keys: Iterable[ParkedKey], total: int
+) -> int:
+    listed: list[ParkedKey] = []
+    if total <= MAX_LISTED_KEYS:
+        keys = listed = sorted(keys, key=lambda each: each.since_ms)
+    depths = list(concurrently(lot.depth, listed))
     what = counted(total, "key") + (f" with {counted(sum(depths), 'record')}" if listed else "")
     what += f" through {given.function or lot.consumer}"
-    what += ", permanently deleting the first record" if given.skip_first else ""
-    if not given.dry_run:
-        return agreed(f"Redrive {what}?", yes=given.yes)
-    for key, depth in zip(listed, depths, strict=True):
-        print(printable(f"{shown_key(key.key, in_clear=given.keys)}  {counted(depth, 'record')}"))
-    print(wrapped(f"Dry run: would redrive {what}."))
-    return False
-
-
-def _results(
-    given: argparse.Namespace,
-    clients: Clients,
-    lot: Lot,
-    batches: Iterable[list[ParkedKey]],
-    skip_rev: str | None = None,
-) -> Iterator[KeyResult]:
-    if given.function is None:
-        yield from (_schedule(lot, key) for batch in batches for key in batch)
-        return
-    function = FunctionRedrive(clients, lot, given.function, skip_rev)
-    for batch in batches:
-        yield from function.redrive(batch, given.skip_first or "")
-
-
-def _schedule(lot: Lot, key: ParkedKey) -> KeyResult:
-    if make_due(lot.store, key):
-        return KeyResult(key, "due")
-    current = lot.store.key(lot.consumer, key.key_hash)  # it changed after it was listed
-    if current is None:
-        return KeyResult(key, "not parked")
-    return KeyResult(key, "due" if make_due(lot.store, current) else "not held")
-
-
-def _report(results: Iterable[KeyResult], total: int, *, in_clear: bool) -> int:
-    progress, done, failed, handled, summary = Progress(), 0, 0, 0, ""
-    for result in results:
-        has_failed = result.end not in _SUCCESSES
-        done, failed, handled = done + 1, failed + has_failed, handled + result.handled
-        if total <= MAX_LISTED_KEYS or (has_failed and failed <= MAX_LISTED_KEYS):
-            _print_result(result, in_clear)
-        elif has_failed and failed == MAX_LISTED_KEYS + 1:
-            print("Further failures are only counted. `shardlane parked` lists them.")
-        outcome = "scheduled" if result.end == "due" else "succeeded"
-        summary = (
-            f"{done:,} of {max(done, total):,} keys: {done - failed:,} {outcome}, {failed:,} failed"
-        )
-        summary += f", {counted(handled, 'record')} handled" if handled else ""
-        if done < total:
-            progress.update(summary, done / total)
-    if total > 1:
-        print(summary)
-    return 1 if failed else 0
-
-
-def _print_result(result: KeyResult, in_clear: bool) -> None:
-    line = f"{shown_key(result.key.key, in_clear=in_clear)}  {_STATES[result.end]}"
-    if result.handled or result.end in ("lifted", "failed"):
-        line += f", {counted(result.handled, 'record')} handled"
-    line += f", {result.skipped} skipped" if result.skipped else ""
-    print(printable(line), flush=True)
-    if result.reason:
-        where = f"failed at {result.at}: " if result.at else ""
-        print(wrapped(where + result.reason, "  "), flush=True)
+    if given.dry_run:
+        for key, depth in zip(listed, depths, strict=True):
+            name = shown_key(key.key, in_clear=given.keys)
+            print(printable(f"{name}  {counted(depth, 'record')}"))
+        print(wrapped(f"Dry run: would redrive {what}."))
+        return 0
+    if not agreed(f"Redrive {what}?", yes=given.yes):
+        return 1
+    return KeyRedrive(given, clients, lot, total, sum(depths)).run(keys)

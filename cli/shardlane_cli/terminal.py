@@ -77,6 +77,12 @@ def exit_status(program: str, execute: Callable[[], int], problem: type[Exceptio
         return 130
 
 
+def add_confirmation(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--dry-run", action="store_true", help="show what would happen without changing anything")
+    add("--yes", action="store_true", help="skip the confirmation prompt")
+
+
 def agreed(question: str, *, yes: bool) -> bool:
     """Asks the user to confirm a change, unless ``yes`` confirms it in advance."""
     if yes:
@@ -138,7 +144,7 @@ class Progress:
         if now_s - self._printed_s < PROGRESS_INTERVAL_S:
             return
         self._printed_s = now_s
-        if fraction_done:
+        if 0 < fraction_done < 1:
             remaining_s = (now_s - self._started_s) * (1 / fraction_done - 1)
             text += f"; about {duration(1000 * max(1, remaining_s))} left"
         print(text, file=sys.stderr, flush=True)

@@ -33,7 +33,7 @@ def test_keys_are_grouped_by_reason(run):
 def test_status_codes_stay_apart_and_varied_messages_do_not_flood_the_summary(run, store):
     reasons = ["HTTPError: 404 for /7", "HTTPError: 503 for /8"]
     for reason in reasons + [f"LookupError: {'x' * n}" for n in range(1, 31)]:
-        store.park_first(parked_key(reason, reason=reason), parked(1, reason))
+        store.park_first(parked_key(reason, reason=reason), parked(1, reason, reason=reason))
     summary = run("parked").out.partition("\n\n")[0]
     assert all(each in summary for each in reasons)
     assert re.search(r"^20 .* LookupError \(other messages\)", summary, re.M)

@@ -117,7 +117,7 @@ def test_the_next_record_is_safe_if_the_first_is_handled_just_before_the_skip(
 
 
 def test_a_record_that_a_redrive_is_running_is_not_replaced(incident, run, function, monkeypatch):
-    monkeypatch.setattr("shardlane_cli.replacement.BUSY_WAITS_S", (0,))
+    monkeypatch.setattr("shardlane_cli.repair.holds.BUSY_WAITS_S", (0,))
     bill, errors = function.bill, []
 
     def replace_meanwhile(record):
@@ -138,10 +138,12 @@ def test_a_record_that_a_redrive_is_running_is_not_replaced(incident, run, funct
         (BAD, '{"a":\r\n"é"}'.encode("utf-16"), (), '{"a":\n"é"}'.encode()),
         (b"\xff", b"\xef\xbb\xbf{}", (), b"{}"),
         (b"a,b", b"\xef\xbb\xbfa,c\r\n", (), b"a,c\n"),
+        (b"a,b\r\n", "é,c\r\nd\n".encode("utf-16"), (), "é,c\r\nd\r\n".encode()),
+        (b'"a\nb"\r\n', '"a\nc"\r\n'.encode("utf-16"), (), b'"a\nc"\r\n'),
         (b"\x08\x01", b"\x08\r\n", (), b"\x08\r\n"),
         (BAD, gzip.compress(BAD, mtime=0), ("--raw",), gzip.compress(BAD, mtime=0)),
     ],
-    ids=["UTF-16", "BOM", "text", "binary", "raw"],
+    ids=["UTF-16", "BOM", "text", "CRLF", "mixed line endings", "binary", "raw"],
 )
 def test_text_is_normalized_and_binary_data_is_not(original, file, options, stored, function, run):
     function.deliver("alice", original)

@@ -129,8 +129,6 @@ def test_what_is_missing_for_an_account_is_one_line(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["redrive"], "one of the arguments --key --key-hash --all --from-s3 --from-sqs"),
-        (["redrive", "--all", "--key", "k"], "not allowed with argument"),
         (["stuck", "--minutes", "4"], "must be an integer from 5 to 1440"),
         (["peek", "--sequence", "12x"], "must be 1 to 129 digits, got '12x'"),
         (["peek", "--sequence", "1", "--count", "0"], "must be an integer from 1 to 10000"),
@@ -150,6 +148,17 @@ def test_wrong_arguments_are_named(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
+        (["redrive"], "specify --key, --key-hash, --reason"),
+        (["redrive", "--all", "--key", "k"], "cannot be combined"),
+        (["redrive", "--from-sqs", "q", "--reason", "x"], "cannot be combined"),
+        (["redrive", "--key", "a", "--key", "b", "--skip-first", "x"], "use `shardlane skip`"),
+        (["redrive", "--older-than", "5"], "followed by s, m, h or d"),
+        (["export", "--older-than", "2h", "--newer-than", "1h"], "must be less than"),
+        (["skip", "--backup", "b"], "specify --from-file, --key"),
+        (["skip", "--backup", "b", "--reason", ""], "--reason must not be empty"),
+        (["skip", "--all"], "specify --backup"),
+        (["skip", "--from-file", "f", "--key", "k"], "cannot be combined"),
+        (["erase"], "specify --key or --key-hash"),
         (["redrive", "--all", "--skip-first", "x", "--function", "f"], "requires --key"),
         (["redrive", "--key", "k", "--skip-first", " "], "--skip-first requires a reason"),
         (["peek", "--stream", "s", "--region", "eu-west-1"], "specify --stream and --sequence"),

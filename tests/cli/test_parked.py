@@ -69,8 +69,13 @@ def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
 
 
 def test_an_empty_lot_says_so(say: Say) -> None:
-    assert say("parked") == f"No keys are parked for {CONSUMER}."
-    assert say("parked", "--key", "alice") == f"No keys are parked for {CONSUMER}."
+    for command in (
+        ["parked"],
+        ["parked", "--key", "a"],
+        ["why", "--key", "a"],
+        ["redrive", "--all"],
+    ):
+        assert say(*command).startswith(f"No keys are parked for {CONSUMER}.")
 
 
 def test_a_key_that_is_not_parked_is_told_from_those_that_are(
@@ -124,7 +129,7 @@ def test_a_parked_key_says_why_and_how_to_try_it_now(
     assert "Next retry: within 1 min Error: RuntimeError: boom" in written
     assert written.endswith(f"redrive --function billing {' '.join(LOT)} --key alice")
     by_hash = say("parked", "--key-hash", ALICE[:12], "--region", "eu-west-1")
-    assert by_hash.endswith(f"{' '.join(LOT)} --key-hash {ALICE[:12]} --region eu-west-1")
+    assert by_hash.endswith(f"{' '.join(LOT)} --region eu-west-1 --key-hash {ALICE[:12]}")
     dynamodb.acquire(dynamodb.keys(CONSUMER)[0], "me", NOW_MS, NOW_MS + 1)
     assert "Next retry: right now" in say("parked", "--key", "alice")
 

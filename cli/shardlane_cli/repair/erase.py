@@ -1,0 +1,116 @@
+"""``shardlane erase``: deletes all parked records of a key, without a backup."""
+
+from __future__ import annotations
+
+import argparse
+from collections import defaultdict
+
+from shardlane.parking.editing import KeyEditor
+from shardlane.parking.operations import iter_keys
+from shardlane.parking.stores import ParkedKey
+from shardlane_cli.aws import account
+from shardlane_cli.concurrency import concurrently
+from shardlane_cli.lot import Lot, add_lot, suggestion
+from shardlane_cli.repair.holds import edit_keys
+from shardlane_cli.selection import Selection, add_keys
+from shardlane_cli.terminal import add_confirmation, agreed, counted, moment, shown_key, wrapped
+from shardlane_cli.text import printable
+
+REMAINING_COPIES = """
+This command does not delete copies in these places:
+- The stream keeps records until its retention period ends. The consumer handles
+  or parks any that it receives later, including a repeated delivery.
+- Logs can contain keys and error messages until the log group's retention ends.
+- Table backups keep records until you delete them, and point-in-time recovery
+  for up to 35 days.
+- Other consumers' parking lots, on-failure destinations, earlier versions of S3
+  objects, and the exports and backups that you saved."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Delete all parked records of a key, including large payloads, without processing them or "
+        "keeping a backup. Asks for confirmation. Exits with 1 if records may remain in the table."
+    )
+    add_keys(parser)
+    add_confirmation(parser)
+    add_lot(parser)
+
+
+def execute(given: argparse.Namespace) -> int:
+    selection = Selection(given)
+    selection.require("--key or --key-hash")
+    with account(given) as clients:
+        lot = Lot(clients, given)
+        keys = {key.key_hash: key for key in selection.keys(lot)}
+        is_complete = True
+        if not keys:
+            selection.report_nothing(lot)
+        elif _confirm(given, lot, list(keys.values())):
+            is_complete = _erase(given, lot, keys)
+        elif not given.dry_run:
+            return 1
+        names = {*selection.names, *(key.key for key in keys.values())}
+        has_related = _report_related(given, lot, names)
+    print(REMAINING_COPIES)
+    return 0 if given.dry_run or (is_complete and not has_related) else 1
+
+
+def _confirm(given: argparse.Namespace, lot: Lot, keys: list[ParkedKey]) -> bool:
+    depths = list(concurrently(lot.depth, keys))
+    for key, depth in zip(keys, depths, strict=True):
+        _print_key(given, key, counted(depth, "record"))
+    what = f"{counted(sum(depths), 'record')} of {counted(len(keys), 'key')}"
+    what += ", and any that arrive meanwhile, without a backup"
+    if given.dry_run:
+        print(wrapped(f"Dry run: would permanently delete {what}."))
+        return False
+    return agreed(f"Permanently delete {what}?", yes=given.yes)
+
+
+def _erase(given: argparse.Namespace, lot: Lot, keys: dict[str, ParkedKey]) -> bool:
+    editors: defaultdict[str, list[KeyEditor]] = defaultdict(list)
+
+    def edit(hash_: str, editor: KeyEditor | None) -> None:
+        if editor is not None:
+            editors[hash_].append(editor)
+            editor.erase()
+
+    held, is_complete = edit_keys(lot, keys, edit), True
+    for hash_, key in keys.items():
+        text = f"{counted(sum(each.deleted for each in editors[hash_]), 'record')} erased"
+        if (current := lot.store.key(lot.consumer, hash_)) is None:
+            is_ours = any(each.is_lifted for each in editors[hash_])
+            text += "" if is_ours else "; a redrive processed the key in the meantime"
+        elif hash_ in held:
+            until = f" until {moment(current.hold_until_ms)}" if current.hold_until_ms else ""
+            text += f"; a redrive holds the key{until} and may process it. Repeat the command"
+        else:
+            text += "; new records keep arriving. Stop their producer and repeat the command"
+        is_complete &= current is None
+        _print_key(given, key, text)
+    return is_complete
+
+
+def _report_related(given: argparse.Namespace, lot: Lot, names: set[str]) -> bool:
+    """A consumer with ``key=`` parks the records of partition key P under several keys: P#VALUE,
+    P#? if the key function failed, and P from before it had one."""
+    partition_keys = {name[:at] for name in names for at, each in enumerate(name) if each == "#"}
+    prefixes = tuple(f"{name}#" for name in names)
+    related = [
+        key.key_hash
+        for key in iter_keys(lot.store, lot.consumer)
+        if key.key not in names
+        and (key.key.startswith(prefixes) or key.key.removesuffix("#?") in partition_keys)
+    ]
+    if related:
+        options = [word for each in related for word in ("--key-hash", each[:16])]
+        print(
+            f"\nNot included: {counted(len(related), 'key')} that may have the same partition key."
+        )
+        print(f"Review and erase them:\n{suggestion(given, 'erase', '--keys', *options)}")
+    return bool(related)
+
+
+def _print_key(given: argparse.Namespace, key: ParkedKey, text: str) -> None:
+    print(printable(f"{shown_key(key.key, in_clear=given.keys)}  {text}"), flush=True)

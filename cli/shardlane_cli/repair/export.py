@@ -1,0 +1,61 @@
+"""``shardlane export``: writes the failing records of selected keys as JSON Lines."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from itertools import chain
+from pathlib import Path
+
+from shardlane_cli.aws import account
+from shardlane_cli.lot import Lot, add_lot
+from shardlane_cli.repair.failing import failing_records, readable_payload
+from shardlane_cli.repair.new_file import write_new_file, writing
+from shardlane_cli.repair.record_file import format_line
+from shardlane_cli.selection import Selection, add_selection
+from shardlane_cli.terminal import counted
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.description = (
+        "Write the failing record of each selected key as JSON Lines, including its key and "
+        "payload. Correct the data fields and pass the file to `shardlane import`. Exits with 1 if "
+        "no record matches or a payload cannot be read."
+    )
+    add = parser.add_argument
+    add("--output", metavar="FILE", help="write to a new, private file (default: standard output)")
+    add("--all-records", action="store_true", help="include the records behind the failing one")
+    add_selection(parser)
+    add_lot(parser)
+
+
+def execute(given: argparse.Namespace) -> int:
+    selection, exported, unreadable = Selection(given), 0, 0
+    selection.require()
+
+    def read(lot: Lot) -> Iterator[bytes]:
+        nonlocal exported, unreadable
+        every_record = (record for key in selection.keys(lot) for record in lot.records(key))
+        for record in every_record if given.all_records else failing_records(lot, selection):
+            if (payload := readable_payload(lot, record)) is None:
+                unreadable += 1
+            else:
+                exported += 1
+                yield format_line(lot, record, payload)
+
+    with account(given) as clients:
+        lines = read(lot := Lot(clients, given))
+        if (first := next(lines, None)) is None:
+            if not unreadable:
+                with redirect_stdout(sys.stderr):
+                    selection.report_nothing(lot)
+            return 1
+        if given.output in (None, "-"):
+            sys.stdout.writelines(line.decode() for line in chain([first], lines))
+        else:
+            with writing(given.output, "the export", "Choose another file with --output"):
+                write_new_file(Path(given.output), chain([first], lines))
+    print(f"Exported {counted(exported, 'record')}.", file=sys.stderr)
+    return 1 if unreadable else 0

@@ -1,0 +1,177 @@
+"""``shardlane redrive --replace-first`` and ``--skip-first``: repair one key's first record.
+
+While a repair is under way, a marker file names its record. If the command is interrupted and
+repeated, the marker keeps it from taking the key's next record for the first.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from shardlane.errors import ShardlaneError
+from shardlane.parking.editing import KeyEditor
+from shardlane.parking.operations import ReplaceResult, read_payload, replace_first
+from shardlane.parking.stores import Parked, ParkedKey, key_hash
+from shardlane_cli.files import InputError, decode, parse_json, read_bytes
+from shardlane_cli.function_redrive import KeyResult
+from shardlane_cli.key_redrive import KeyRedrive
+from shardlane_cli.lot import Lot, position
+from shardlane_cli.payloads import MAX_PAYLOAD_BYTES, is_json_document, is_plain_text, kind_of
+from shardlane_cli.repair import holds
+from shardlane_cli.repair.failing import readable_payload
+from shardlane_cli.repair.new_file import write_new_file, writing
+from shardlane_cli.terminal import HASH_DIGITS, agreed, counted, shown_key, wrapped
+from shardlane_cli.text import printable
+
+_REJECTIONS = {
+    ReplaceResult.BUSY: "a redrive is processing this key. Try again when it has finished.",
+    ReplaceResult.CHANGED: "the key's first record changed in the meantime. Inspect the key again.",
+}
+
+
+class FirstRecord:
+    def __init__(self, given: argparse.Namespace, lot: Lot, key: ParkedKey, head: Parked) -> None:
+        self._given, self._lot, self._key, self._head = given, lot, key, head
+        folder = Path() if os.access(".", os.W_OK) else Path(tempfile.gettempdir())
+        revision = re.sub(r"\W", "", head.rev)
+        name = f"original-{key.key_hash[:HASH_DIGITS]}-{revision}.bin"
+        self._backup: Path = given.save_original or folder / name
+        identity = key_hash(f"{lot.table_name} {lot.consumer} {key.key}")[:HASH_DIGITS]
+        self._marker = self._backup.parent / f"unfinished-repair-{identity}"
+
+    def repair(self, redrive: KeyRedrive) -> int:
+        """Replaces or skips the record, redrives its key, and returns the exit code."""
+        self._reject_repetition()
+        print(f"Key:          {printable(shown_key(self._key.key, in_clear=self._given.keys))}")
+        print(f"Record:       {printable(position(self._head))}")
+        print(wrapped(self._head.reason, "Error:        ", " " * 14))
+        result = self._skip(redrive) if self._given.skip_first else self._replace(redrive)
+        if result is None:
+            return 0 if self._given.dry_run else 1
+        exit_code = redrive.report([result])
+        if result.end not in ("error", "not held"):
+            self._marker.unlink(missing_ok=True)
+        return exit_code
+
+    def _reject_repetition(self) -> None:
+        if self._given.sequence is not None or not os.path.lexists(self._marker):
+            return
+        if read_bytes(self._marker) != self._head.place.encode():
+            option = "--skip-first" if self._given.skip_first else "--replace-first"
+            raise ShardlaneError(
+                "an earlier repair of this key did not finish, and its record is no longer the "
+                f"first. Nothing was changed. To continue, redrive the key without {option}. To "
+                f"repair the next record too, add --sequence {position(self._head)}"
+            )
+
+    def _replace(self, redrive: KeyRedrive) -> KeyResult | None:
+        given, store = self._given, self._lot.store
+        original = read_payload(store, self._head)
+        payload = read_bytes(given.replace_first, max_bytes=MAX_PAYLOAD_BYTES)
+        if not given.raw:
+            payload = _checked(payload, original, given.replace_first)
+        print(f"Original:     {counted(len(original), 'byte')}, {kind_of(original)}")
+        print(f"Replacement:  {counted(len(payload), 'byte')}, {kind_of(payload)}", flush=True)
+        if not self._confirm("replace the payload and redrive the key"):
+            return None
+        is_applied = self._head.replaced_ms and payload == original
+        self._save(None if is_applied else original)
+        outcome = replace_first(store, self._head, payload)
+        for wait_s in holds.BUSY_WAITS_S:
+            if outcome is ReplaceResult.BUSY:
+                time.sleep(wait_s)
+                outcome = replace_first(store, self._head, payload)
+        if outcome is not ReplaceResult.REPLACED:
+            print(wrapped(f"The payload was not replaced: {_REJECTIONS[outcome]}"), file=sys.stderr)
+            return None
+        print("Replaced the payload.", flush=True)
+        (result,) = redrive.results([self._key])
+        return result
+
+    def _skip(self, redrive: KeyRedrive) -> KeyResult | None:
+        original = readable_payload(self._lot, self._head)
+        warning = " without a backup" if original is None else ""
+        if not self._confirm(f"redrive the key, permanently deleting this record{warning}"):
+            return None
+        if not self._is_confirmed(self._lot.head(self._key)):
+            raise ShardlaneError(
+                "the key's first record changed in the meantime. Nothing was deleted"
+            )
+        self._save(original)
+        if self._given.function is None:
+            result = self._skip_in_table(redrive)
+        else:  # The function deletes the record, so the operator needs no write access.
+            function = redrive.function(self._head.rev)
+            (result,) = function.redrive([self._key], self._given.skip_first)
+        if not result.skipped and result.end not in ("error", "not held"):
+            print("The key's first record changed in the meantime. Nothing was skipped.")
+        return result
+
+    def _skip_in_table(self, redrive: KeyRedrive) -> KeyResult:
+        skipped = 0
+
+        def edit(hash_: str, editor: KeyEditor | None) -> None:
+            nonlocal skipped
+            if editor is not None and self._is_confirmed(editor.head()):
+                editor.skip(self._head)
+                skipped = 1
+
+        if holds.edit_keys(self._lot, [self._key.key_hash], edit):
+            return KeyResult(self._key, "not held")
+        (result,) = redrive.results([self._key])
+        result.skipped = skipped
+        return result
+
+    def _is_confirmed(self, head: Parked | None) -> bool:
+        return head is not None and head.rev == self._head.rev
+
+    def _confirm(self, what: str) -> bool:
+        if self._given.dry_run:
+            print(f"Dry run: would {what}.")
+            return False
+        return agreed(f"{what.capitalize()}?", yes=self._given.yes)
+
+    def _save(self, original: bytes | None) -> None:
+        """Writes the backup and the marker, unless an earlier attempt has written them."""
+        advice = "Nothing was changed; choose another file with --save-original"
+        with writing(self._backup, "the original payload", advice):
+            if original is not None and not _contains(self._backup, original):
+                write_new_file(self._backup, [original])
+            if not _contains(self._marker, place := self._head.place.encode()):
+                self._marker.unlink(missing_ok=True)
+                write_new_file(self._marker, [place])
+        if original is not None:
+            print(printable(f"Saved the original payload to {self._backup}"), flush=True)
+
+
+def _contains(path: Path, data: bytes) -> bool:
+    return path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data
+
+
+def _checked(data: bytes, original: bytes, path: str) -> bytes:
+    """Undoes an editor's changes to the encoding and rejects likely mistakes."""
+    try:
+        if not data:
+            raise InputError(path, "the file is empty")
+        if is_json_document(original) or is_json_document(data):
+            text = decode(data, path)
+            match parse_json(text, path, allow_nan=True):
+                case {"Records": [{"kinesis": _}, *_]}:
+                    raise InputError(path, "this is a Lambda event, but only a payload is expected")
+                case {"id": _, "table": _, "consumer": _, "parked_ms": _}:
+                    raise InputError(path, "this is an export; pass it to `shardlane import`")
+            return text.encode()
+        if not is_plain_text(original):
+            return data
+        # The handler may depend on the original's line endings. Mixed ones are left as they are.
+        endings = set(re.findall(r"\r\n|\r|\n", original.decode())) or {"\n"}
+        return decode(data, path, newline=endings.pop() if len(endings) == 1 else None).encode()
+    except InputError as error:
+        problem = f"{error.problem} (--raw stores the file unchanged)"
+        raise InputError(path, problem, error.line) from error

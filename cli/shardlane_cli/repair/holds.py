@@ -1,0 +1,43 @@
+"""Edits many keys, each under its hold, beside the consumer's own redrives."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import closing
+
+from shardlane.parking.editing import KeyEditor, KeyHeld, editing
+from shardlane_cli.concurrency import concurrently
+from shardlane_cli.lot import Lot
+from shardlane_cli.terminal import Progress, counted
+
+BUSY_WAITS_S = (0.5, 1, 2, 4)
+"""A scheduled retry of a failing record holds its key only briefly."""
+
+
+def edit_keys(
+    lot: Lot, hashes: Collection[str], edit: Callable[[str, KeyEditor | None], None]
+) -> list[str]:
+    """Calls ``edit`` for each key, from several threads. Returns the keys that stayed held."""
+
+    def attempt(hash_: str) -> bool:
+        try:
+            with editing(lot.store, lot.consumer, hash_) as editor:
+                edit(hash_, editor)
+        except KeyHeld:
+            return False
+        return True
+
+    progress, remaining, total = Progress(), dict.fromkeys(hashes), len(hashes)
+    for wait_s in (*BUSY_WAITS_S, None):
+        tried = list(remaining)
+        with closing(concurrently(attempt, tried)) as results:
+            for hash_, is_done in zip(tried, results, strict=True):
+                if is_done:
+                    del remaining[hash_]
+                done = total - len(remaining)
+                progress.update(f"Changed {done:,} of {counted(total, 'key')}", done / total)
+        if not remaining or wait_s is None:
+            break
+        time.sleep(wait_s)
+    return list(remaining)

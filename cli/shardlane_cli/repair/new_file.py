@@ -1,0 +1,50 @@
+"""Writes the files that hold payloads: exports and backups."""
+
+from __future__ import annotations
+
+import errno
+import os
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from shardlane_cli.files import FilePath, InputError
+
+
+def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
+    """Writes a private file durably. It appears complete or not at all, and replaces no other."""
+    _require_absent(path)
+    descriptor, partial = tempfile.mkstemp(".partial", f"{path.name}.", path.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.writelines(chunks)
+            file.flush()
+            os.fsync(file.fileno())
+        try:
+            os.link(partial, path)  # Unlike a rename, this fails if the file exists.
+        except OSError:  # Some file systems have no links.
+            _require_absent(path)
+            Path(partial).rename(path)
+    finally:
+        Path(partial).unlink(missing_ok=True)
+    with suppress(OSError):  # Windows cannot open a directory.
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+
+@contextmanager
+def writing(path: FilePath, what: str, advice: str) -> Iterator[None]:
+    """Turns a failure to write ``what`` into an ``InputError``."""
+    try:
+        yield
+    except OSError as error:
+        raise InputError(path, f"cannot save {what}: {error.strerror}. {advice}") from error
+
+
+def _require_absent(path: Path) -> None:
+    if os.path.lexists(path):
+        raise FileExistsError(errno.EEXIST, "File exists")

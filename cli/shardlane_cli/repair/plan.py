@@ -1,0 +1,189 @@
+"""The records that one skip or import changes.
+
+The plan names each record by its position and revision before the operator confirms it. Nothing
+else is changed afterwards, whatever happens to the selected keys or to the input file.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from itertools import groupby
+from pathlib import Path
+
+from shardlane.clock import SystemClock
+from shardlane.parking.editing import KeyEditor, record_at
+from shardlane.parking.operations import find_keys
+from shardlane.parking.records import digest_of
+from shardlane.parking.stores import Parked
+from shardlane_cli.aws import Clients
+from shardlane_cli.concurrency import concurrently
+from shardlane_cli.files import InputError
+from shardlane_cli.key_redrive import KeyRedrive
+from shardlane_cli.lot import Lot
+from shardlane_cli.reasons import Summary
+from shardlane_cli.repair.holds import edit_keys
+from shardlane_cli.repair.new_file import write_new_file, writing
+from shardlane_cli.repair.record_file import RecordId, format_line, read_records
+from shardlane_cli.repair.spool import Span, Spool
+from shardlane_cli.terminal import Progress, agreed, counted, wrapped
+from shardlane_cli.text import printable
+
+
+class Status(Enum):
+    PENDING = "not changed, because a redrive holds the key. Repeat the command"
+    CORRECTED = "corrected"
+    SKIPPED = "skipped"
+    UNCHANGED = "not edited"
+    APPLIED = "already applied"
+    GONE = "already handled or skipped"
+    REPLACED = "replaced or parked again since the file was written. Export again"
+    UNREADABLE = "not changed, because the payload cannot be backed up"
+
+
+_DONE = (Status.CORRECTED, Status.SKIPPED)
+_INCOMPLETE = (Status.PENDING, Status.REPLACED, Status.UNREADABLE)
+
+
+@dataclass(slots=True)
+class Change:
+    id: RecordId
+    line: int | None
+    """In the input file or, without one, in the backup."""
+    replacement: Span | None = None
+    """The new payload. Without one, the record is skipped."""
+    status: Status = Status.PENDING
+
+
+class Plan:
+    """``selection`` is the fingerprint that the backup of a skip carries."""
+
+    def __init__(self, lot: Lot, spool: Spool, selection: str = "") -> None:
+        self.lot, self.spool, self._selection = lot, spool, selection
+        self.changes: list[Change] = []
+        self._originals: dict[RecordId, tuple[Span, str]] = {}
+        """The backup line and the payload's digest for each accepted change."""
+        self._summary = Summary()
+
+    def look_up(self) -> Iterator[tuple[Change, Parked]]:
+        """Streams the changes whose positions are still occupied, with the stored records."""
+        lot, progress, total = self.lot, Progress(), len(self.changes)
+        records = concurrently(
+            lambda each: record_at(lot.store, lot.consumer, each.id.key_hash, each.id.place),
+            self.changes,
+        )
+        for done, (change, record) in enumerate(zip(self.changes, records, strict=True), 1):
+            progress.update(f"Checked {done:,} of {counted(total, 'record')}", done / total)
+            if record is None:
+                change.status = Status.GONE
+            else:
+                yield change, record
+
+    def accept(self, change: Change, record: Parked, original: bytes | None) -> None:
+        """Prepares the record's backup, or notes why the change cannot be made."""
+        if record.rev != change.id.rev:
+            change.status = Status.REPLACED
+        elif original is None:
+            change.status = Status.UNREADABLE
+        else:
+            line = format_line(self.lot, record, original, self._selection)
+            self._originals[change.id] = self.spool.add(line), digest_of(original)
+            self._summary.add(record.reason, record.key_hash, record.parked_ms)
+            change.line = change.line or len(self._originals)
+
+    def execute(self, verb: str, given: argparse.Namespace, clients: Clients) -> int:
+        """Confirms, backs up, changes and redrives. Returns the exit code."""
+        pending = [each for each in self.changes if each.id in self._originals]
+        _report([each for each in self.changes if each.id not in self._originals])
+        # An interrupted command may have changed a key without redriving it.
+        hashes = [each.id.key_hash for each in self.changes if each.status is not Status.UNCHANGED]
+        if pending:
+            print(self._summary.table(SystemClock.wall_ms(), "RECORDS"), flush=True)
+            keys = counted(len({each.id.key_hash for each in pending}), "key")
+            what = f"{verb} {counted(len(pending), 'record')} of {keys} and redrive the keys"
+        elif parked := find_keys(self.lot.store, self.lot.consumer, hashes):
+            what = f"{verb} no record and redrive {counted(len(parked), 'key')}"
+        else:
+            print(f"There is nothing to {verb}.")
+            return 0
+        if given.dry_run:
+            print(f"Dry run: would {what}.")
+            return 0
+        if not agreed(f"{what.capitalize()}?", yes=given.yes):
+            return 1
+        if pending:
+            self._back_up(given.backup or self._default_backup())
+            self._apply(pending)
+            _report(pending)
+        incomplete = {each.id.key_hash for each in self.changes if each.status in _INCOMPLETE}
+        ready = [each for each in hashes if each not in incomplete]
+        parked = find_keys(self.lot.store, self.lot.consumer, ready)
+        exit_code = KeyRedrive(given, clients, self.lot, len(parked)).run(parked.values())
+        return 1 if incomplete else exit_code
+
+    def _default_backup(self) -> Path:
+        """Returns a name that depends on the records, so that no other backup has it."""
+        digest = hashlib.sha256(repr(sorted(self._originals)).encode()).hexdigest()
+        return Path(f"backup-{digest[:12]}.jsonl")
+
+    def _back_up(self, path: Path) -> None:
+        advice = "Nothing was changed; choose another file with --backup"
+        with writing(path, "the backup", advice):
+            if not path.exists():
+                write_new_file(path, (self.spool.read(at) for at, _ in self._originals.values()))
+            elif not self._is_saved_in(path):
+                raise InputError(path, f"the file exists and lacks the original records. {advice}")
+        print(printable(f"The original records are saved in {path}"), flush=True)
+
+    def _is_saved_in(self, path: Path) -> bool:
+        try:
+            saved = {each.id: digest_of(each.payload) for each in read_records(path, self.lot)}
+        except InputError:
+            return False
+        return all(saved.get(id_) == digest for id_, (_, digest) in self._originals.items())
+
+    def _apply(self, pending: list[Change]) -> None:
+        # A key's failing record is changed last. After an interruption, it therefore still keeps
+        # the handler from the later records that have not been changed yet.
+        by_key: defaultdict[str, list[Change]] = defaultdict(list)
+        for change in sorted(pending, key=lambda each: each.id, reverse=True):
+            by_key[change.id.key_hash].append(change)
+
+        def edit(hash_: str, editor: KeyEditor | None) -> None:
+            for change in by_key[hash_]:
+                if change.status is Status.PENDING:
+                    change.status = self._change(editor, change) if editor else Status.GONE
+            if editor and editor.deleted:
+                editor.lift()
+
+        edit_keys(self.lot, by_key, edit)
+
+    def _change(self, editor: KeyEditor, change: Change) -> Status:
+        if (record := editor.record_at(change.id.place)) is None:
+            return Status.GONE
+        if record.rev != change.id.rev:
+            return Status.REPLACED
+        if change.replacement is None:
+            editor.skip(record)
+            return Status.SKIPPED
+        is_replaced = editor.replace_payload(record, self.spool.read(change.replacement))
+        return Status.CORRECTED if is_replaced else Status.GONE
+
+
+def _report(changes: list[Change]) -> None:
+    for status in Status:
+        if lines := [each.line for each in changes if each.status is status]:
+            known = [] if status in _DONE else sorted(filter(None, lines))
+            where = f" (line{'s' * (len(known) > 1)} {_ranges(known)})" if known else ""
+            print(wrapped(f"{counted(len(lines), 'record')}{where}: {status.value}."), flush=True)
+
+
+def _ranges(numbers: list[int]) -> str:
+    """Formats ascending numbers as ``1-3, 7``."""
+    groups = groupby(enumerate(numbers), lambda each: each[1] - each[0])
+    runs = ([number for _, number in group] for _, group in groups)
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)

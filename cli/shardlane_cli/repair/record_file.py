@@ -1,0 +1,137 @@
+"""The JSON Lines format of exports and backups, with one parked record per line.
+
+A payload is a string even if it is JSON, because reformatting it could change its numbers.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import sys
+import zlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from shardlane.parking.stores import Parked
+from shardlane_cli.files import MIB, FilePath, InputError, parse_json, read_lines
+from shardlane_cli.lot import Lot
+from shardlane_cli.payloads import MAX_PAYLOAD_BYTES, is_plain_text
+
+MAX_LINE_BYTES = 64 * MIB
+"""Enough for the largest payload with JSON's escapes."""
+_DESCRIPTION = (
+    *("key", "partition_key", "reason", "stream", "shard_id", "sequence_number"),
+    *("sub_sequence_number", "arrival_ms", "parked_ms"),
+)
+_FIELDS = {*_DESCRIPTION, "data", "data_base64", "table", "consumer", "id", "entry", "selection"}
+
+
+class RecordId(NamedTuple):
+    """One revision of one parked record. Within a key, these sort in processing order."""
+
+    key_hash: str
+    place: str
+    rev: str
+
+    @classmethod
+    def of(cls, record: Parked) -> RecordId:
+        return cls(record.key_hash, record.place, record.rev)
+
+    def text(self) -> str:
+        """Compression shortens the place's padding and adds a checksum, without which a damaged
+        ID would look like that of a record that was handled."""
+        return base64.urlsafe_b64encode(zlib.compress(json.dumps(self).encode())).decode()
+
+    @classmethod
+    def parse(cls, text: Any) -> RecordId:
+        try:
+            decompressor = zlib.decompressobj()
+            parts = json.loads(decompressor.decompress(base64.urlsafe_b64decode(text), 900))
+            if decompressor.eof and all(isinstance(each, str) and each for each in parts):
+                return cls(*parts)
+        except (TypeError, ValueError, zlib.error):
+            pass
+        raise ValueError('"id" was changed; restore it from the export')
+
+
+class Line(NamedTuple):
+    number: int
+    id: RecordId
+    payload: bytes
+    key: Any
+    selection: Any
+    """In the backup of a skip, identifies the options that selected the record."""
+
+
+def format_line(lot: Lot, record: Parked, payload: bytes, selection: str = "") -> bytes:
+    """The line is ASCII, so that it is safe in terminals and in editors of any encoding."""
+    fields: dict[str, Any] = {"key": record.key}
+    if not payload or is_plain_text(payload):
+        fields["data"] = payload.decode()
+    else:
+        fields["data_base64"] = base64.b64encode(payload).decode()
+    fields |= {name: getattr(record, name) for name in _DESCRIPTION}
+    if record.partition_key is None:
+        fields["partition_key"] = record.key
+    if record.whole_event:  # The function added fields that a backup must not lose.
+        fields["entry"] = lot.store.payload(record).decode()
+    fields |= _location(lot) | {"id": RecordId.of(record).text()}
+    return json.dumps(fields | ({"selection": selection} if selection else {})).encode() + b"\n"
+
+
+def read_records(path: FilePath, lot: Lot) -> Iterator[Line]:
+    """Streams the lines of a file that belongs to ``lot``. Raises ``InputError`` at a bad one."""
+    seen: dict[tuple[str, str], int] = {}
+    for number, text in read_lines(path, max_bytes=sys.maxsize, max_line_bytes=MAX_LINE_BYTES):
+        if not (content := text.strip()):
+            continue
+        try:
+            if content == "{" or content.startswith("["):
+                raise ValueError("each record must be one JSON object on one line; use jq -c")
+            line = _parse(number, parse_json(content, path), lot)
+            if (first := seen.setdefault(line.id[:2], number)) != number:
+                raise ValueError(f"this record is also on line {first}")
+        except InputError as error:
+            raise InputError(path, error.problem, number) from error
+        except ValueError as error:
+            raise InputError(path, str(error), number) from error
+        yield line
+    if not seen:
+        raise InputError(path, "the file contains no records")
+
+
+def _location(lot: Lot) -> dict[str, str]:
+    return {"table": lot.table_name, "consumer": lot.consumer}
+
+
+def _parse(number: int, fields: Any, lot: Lot) -> Line:
+    for name in ("id", *_location(lot)):
+        if not isinstance(fields, dict) or name not in fields:
+            raise ValueError(f'"{name}" is missing; expected a line from `shardlane export`')
+    for name, expected in _location(lot).items():
+        if fields[name] != expected:
+            raise ValueError(f"the record belongs to {name} {fields[name]!r}, not {expected!r}")
+    if unknown := fields.keys() - _FIELDS:
+        raise ValueError(f'unknown field {min(unknown)!r}; the payload belongs inside "data"')
+    payload = _payload(fields)
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise ValueError(f"the payload is larger than the limit of {MAX_PAYLOAD_BYTES // MIB} MiB")
+    identity = RecordId.parse(fields["id"])
+    return Line(number, identity, payload, fields.get("key"), fields.get("selection"))
+
+
+def _payload(fields: dict[str, Any]) -> bytes:
+    match fields.get("data"), fields.get("data_base64"):
+        case str(text), None:
+            try:
+                return text.encode()
+            except UnicodeEncodeError as error:
+                raise ValueError('"data" contains half of a surrogate pair') from error
+        case None, str(text):
+            try:
+                return base64.b64decode("".join(text.split()), validate=True)
+            except ValueError as error:
+                raise ValueError('"data_base64" is not valid base64') from error
+        case dict() | list(), None:
+            raise ValueError('"data" must be a string; in jq, end the correction with tojson')
+    raise ValueError('a line must have exactly one of the strings "data" and "data_base64"')

@@ -1,0 +1,44 @@
+"""Keeps payloads on disk between a command's confirmation prompt and its changes."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+from contextlib import AbstractContextManager, suppress
+from typing import NamedTuple
+
+from shardlane_cli.repair.new_file import writing
+
+
+class Span(NamedTuple):
+    offset: int
+    size: int
+
+
+class Spool:
+    """A thread-safe temporary file, which the operating system deletes when the process ends."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        with _writing():
+            self._file = tempfile.TemporaryFile()  # noqa: SIM115
+
+    def add(self, data: bytes) -> Span:
+        with self._lock, _writing():
+            span = Span(self._file.seek(0, os.SEEK_END), self._file.write(data))
+            self._file.flush()
+            return span
+
+    def read(self, span: Span) -> bytes:
+        with self._lock:
+            self._file.seek(span.offset)
+            return self._file.read(span.size)
+
+    def close(self) -> None:
+        with suppress(OSError):  # A full disk was reported by ``add``.
+            self._file.close()
+
+
+def _writing() -> AbstractContextManager[None]:
+    return writing("temporary file", "the records", "Nothing was changed; set TMPDIR to move it")

@@ -1,0 +1,190 @@
+"""Changes the records of a parked key on behalf of an operator.
+
+Every change is made under the key's hold, which excludes the redrives of every release, and is
+conditional on the record's revision. Consumers continue to park records behind the key meanwhile.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from shardlane.clock import Clock, SystemClock
+from shardlane.errors import ShardlaneError
+from shardlane.parking.keys import SKEW_MS, UNTRIED, ParkedKey
+from shardlane.parking.lot import BEHIND, OpenLot, ParkingLot
+from shardlane.parking.records import Parked, new_token
+from shardlane.parking.selection import move_hint
+from shardlane.parking.stores import ParkingStore
+
+T = TypeVar("T")
+
+REPLACED = "the payload was replaced"
+"""The stored reason of a corrected record until it is tried."""
+TIMEOUT_S = 60
+"""For one call. Enough to write the largest Kinesis record to a throttled partition."""
+RENEW_MS = 5_000
+PAGE_RECORDS = 50
+MAX_LATE_RECORDS = 1_000
+"""An erasure stops after it has deleted this many records that arrived while it was running."""
+
+
+class KeyHeld(ShardlaneError):
+    """A redrive or another operator holds the key."""
+
+
+def open_lot(store: ParkingStore, consumer: str, clock: Clock) -> OpenLot:
+    """Return the lot with a deadline that starts now."""
+    lot = ParkingLot(consumer=consumer, store=store)
+    return OpenLot(lot, clock=clock, until_s=clock.monotonic_s() + TIMEOUT_S, draw=random.random)
+
+
+def has_failed(record: Parked) -> bool:
+    """Return whether the record's current payload has failed, rather than only waited."""
+    return record.reason not in (BEHIND, REPLACED)
+
+
+def record_at(store: ParkingStore, consumer: str, hash_: str, place: str) -> Parked | None:
+    """Return the record that is stored at a ``place`` of a key."""
+    just_before = f"{place[:-1]}{chr(ord(place[-1]) - 1)}\uffff"
+    found = store.parked(consumer, hash_, 1, just_before)
+    return found[0] if found and found[0].place == place else None
+
+
+@contextmanager
+def editing(
+    store: ParkingStore, consumer: str, hash_: str, *, clock: Clock | None = None
+) -> Iterator[KeyEditor | None]:
+    """Hold a key, or yield None if it is not parked. A key that was repaired is due afterwards.
+
+    Raises:
+        KeyHeld: The hold is taken, or was lost before a change.
+    """
+    clock = clock or SystemClock()
+    if (key := open_lot(store, consumer, clock).call(store.key, consumer, hash_)) is None:
+        yield None
+        return
+    editor = KeyEditor(store, key, clock)
+    try:
+        editor.acquire()
+        yield editor
+    finally:
+        editor.release()  # Also after an acquire whose response was lost.
+
+
+class KeyEditor:
+    """The changes that are possible within ``editing``."""
+
+    def __init__(self, store: ParkingStore, key: ParkedKey, clock: Clock) -> None:
+        self._store, self._clock, self._before = store, clock, key
+        self._key = replace(key, holder=new_token())
+        self._tries = key.tries
+        self.is_lifted = False
+        self.deleted = 0
+
+    def acquire(self) -> None:
+        request = (self._before, self._key.holder, round(self._clock.wall_ms()), self._until_ms())
+        self._keep(self._lot().call(self._store.acquire, *request))
+
+    def release(self) -> None:
+        key = replace(self._key, tries=self._tries, flowing=self._before.flowing)
+        if self.is_lifted:
+            move_hint(self._lot(), self._before.hint, None)
+        elif self._lot().call(self._store.release, key):
+            move_hint(self._lot(), self._before.hint, key.hint)
+
+    def head(self) -> Parked | None:
+        return next(iter(self._page(1)), None)
+
+    def record_at(self, place: str) -> Parked | None:
+        return self._call(record_at, self._store, self._key.consumer, self._key.key_hash, place)
+
+    def replace_payload(self, record: Parked, payload: bytes) -> bool:
+        """Replace the record's data in its position, unless its revision has changed."""
+        new = self._call(self._store.fitted, self._with_payload(record, payload))
+        if replaced := self._call(self._store.overwrite, record, new):
+            self._tries = UNTRIED
+        return replaced
+
+    def skip(self, record: Parked) -> None:
+        """Delete a record that was read under this hold."""
+        if not self._call(self._store.remove, record):
+            # The response to a successful attempt was lost, before the payload was deleted.
+            self._call(self._store.delete_payload, record)
+        self._tries = UNTRIED
+        self.deleted += 1
+
+    def erase(self) -> None:
+        """Delete every record and lift the key, unless records arrive faster than that.
+
+        The failing record goes last, so that after an interruption it still keeps the others from
+        the handler. A payload goes before its record, which is the only reference to it.
+        """
+        depth = self._call(self._store.depth, self._key.consumer, self._key.key_hash)
+        while self.deleted <= depth + MAX_LATE_RECORDS and not self.is_lifted:
+            page = self._page(PAGE_RECORDS)
+            for record in page[1:] or page:
+                if record.data is None:
+                    self._call(self._store.delete_payload, record)
+                self._call(self._store.remove, record)
+                self.deleted += 1
+            if len(page) <= 1 and not self.lift():
+                self._renew()
+
+    def lift(self) -> bool:
+        """Delete the key if it has no records. Its version is from before this check."""
+        key = self._key
+        if self.head() is None:
+            # A lift whose response was lost fails its condition when it is repeated.
+            self.is_lifted = self._call(self._store.lift, key) or not self._lot().call(
+                self._store.key, key.consumer, key.key_hash
+            )
+        return self.is_lifted
+
+    def _page(self, limit: int) -> list[Parked]:
+        return self._call(self._store.parked, self._key.consumer, self._key.key_hash, limit)
+
+    def _with_payload(self, old: Parked, payload: bytes) -> Parked:
+        if old.whole_event:
+            entry = json.loads(self._call(self._store.payload, old))
+            entry["kinesis"]["data"] = base64.b64encode(payload).decode("ascii")
+            payload = json.dumps(entry).encode()
+        if has_failed(old):
+            # A selection by the old error must no longer match, or a skip would delete the record.
+            if not old.first_reason:
+                old = replace(old, first_reason=old.reason, first_traceback=old.traceback)
+            old = replace(old, reason=REPLACED, traceback="")
+        return replace(
+            old,
+            data=payload,
+            parts=0,
+            stored=None,
+            digest=old.delivered_digest,
+            replaced_ms=round(self._clock.wall_ms()),
+            rev=new_token(),
+        )
+
+    def _call(self, method: Callable[..., T], *args: Any) -> T:
+        """Call the store with a hold that outlasts the call's retries."""
+        if self._until_ms() - (self._key.hold_until_ms or 0) > RENEW_MS:
+            self._renew()
+        return self._lot().call(method, *args)
+
+    def _renew(self) -> None:
+        self._keep(self._lot().call(self._store.extend, self._key, self._until_ms()))
+
+    def _keep(self, held: ParkedKey | None) -> None:
+        if held is None:
+            raise KeyHeld("a redrive is processing this key")
+        self._key = held
+
+    def _until_ms(self) -> int:
+        return round(self._clock.wall_ms()) + TIMEOUT_S * 1000 + SKEW_MS
+
+    def _lot(self) -> OpenLot:
+        return open_lot(self._store, self._before.consumer, self._clock)

@@ -1,0 +1,78 @@
+"""``redrive`` as the last step of a deployment, and its reports of progress."""
+
+import re
+
+import pytest
+
+from shardlane.clock import SystemClock
+from shardlane.errors import ParkingError
+from shardlane.parking.keys import SKEW_MS, Tries
+from tests.cli.incident import FUNCTION, WORKER, bad, good, incident
+from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
+
+__all__ = ["incident"]
+
+REDRIVE = ("redrive", "--all", "--yes")
+
+
+def park_crashed_keys(incident, timeout_s):
+    """They have failed for hours. The last one has just killed a redrive, which still holds it."""
+    now_ms = round(SystemClock.wall_ms())
+    for n in range(120):
+        reason = ("ProcessCrashed: died", "HandlerTimeout: hung")[n % 2]
+        key = parked_key(str(n), reason=reason, tries=Tries(9, now_ms - 10**7, now_ms + 1_800_000))
+        incident.store.park_first(key, parked(n, str(n), reason=reason, data=b'{"n":1,"cents":1}'))
+    incident.store.acquire(key, "dead", now_ms, now_ms + 1000 * timeout_s + SKEW_MS)
+    incident.scheduled_redrive()
+    assert incident.handled == {}
+
+
+@pytest.mark.parametrize("lot", [FUNCTION, WORKER], ids=["invoked", "scheduled"])
+def test_crashed_and_hung_keys_recover_within_two_minutes(lot, incident):
+    park_crashed_keys(incident, timeout_s=30)
+    incident.run(*REDRIVE, lot=lot)
+    for _ in range(2 if lot == WORKER else 0):
+        incident.sleep(60)
+        incident.scheduled_redrive()
+    assert (len(incident.handled), incident.parked()) == (120, {})
+    assert incident.ahead_s <= 120  # Simulated time.
+
+
+def test_a_key_with_a_longer_hold_is_retried_when_it_expires(incident):
+    park_crashed_keys(incident, timeout_s=300)
+    assert "when the hold expires" in incident.run(*REDRIVE, status=1)
+    incident.sleep(241)
+    incident.scheduled_redrive()
+    assert incident.parked() == {}
+
+
+def test_redriving_and_skipping_through_a_function_need_no_write_access(incident):
+    def deny_writes(name):
+        if name not in ("key", "keys", "count_keys", "parked", "find_keys", "invoke"):
+            raise ParkingError("AccessDeniedException")
+
+    park_crashed_keys(incident, timeout_s=300)
+    incident.send("alice", bad(1), good(2))
+    incident.on_step = deny_writes
+    incident.run("redrive", "--key", "alice", "--skip-first", "test", "--yes")
+    assert "119 succeeded, 1 failed" in incident.run(*REDRIVE, status=1)
+
+
+def test_one_long_key_reports_the_time_remaining(incident, monkeypatch):
+    monkeypatch.setattr("shardlane_cli.terminal.PROGRESS_INTERVAL_S", 0)
+    incident.send("alice", *map(bad, range(4)))
+    incident.bill = lambda record: incident.sleep(500)  # Each record needs its own invocation.
+    assert re.search(r"0 of 1 key: [^;]*2 records handled; about .* left", incident.run(*REDRIVE))
+
+
+def test_waiting_follows_the_consumers_own_redrives(incident):
+    incident.send("alice", bad(1))
+    incident.send("bob", [])
+    command = (*REDRIVE, "--wait", "--keys")
+    assert "check that the consumer is running" in incident.run(*command, lot=WORKER, status=1)
+    incident.bill = lambda record: record.json()["n"]
+    incident.on_sleep = incident.scheduled_redrive
+    output = incident.run(*command, lot=WORKER, status=1)
+    assert "alice no longer parked" in output
+    assert re.search(r"bob still parked failed at \d+: TypeError", output)
+    assert [each.key for each in incident.store.keys(CONSUMER)] == ["bob"]
