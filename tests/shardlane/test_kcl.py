@@ -355,3 +355,15 @@ def test_a_throttled_checkpoint_is_repeated_at_shutdown():
     engine.refusal = None
     engine.processor.shutdown_requested(SimpleNamespace(checkpointer=engine))
     assert engine.checkpoints == [("1", 0)]
+
+
+def test_records_of_another_stream_are_redriven_only_on_request(incident):
+    incident.engine(failing(3, "order", [])).deliver([("k", "order")])
+    handle = failing(0, "", incident.seen)
+    clicks = kcl.KeyedRecordProcessor(
+        "clicks", handle, on_failure=incident.policy, clock=incident.clock
+    )
+    incident.redrive(Engine(clicks), 3)
+    assert (incident.seen, incident.parked) == ([], {"k"})
+    assert clicks.redrive(STREAM)["keys"][key_hash("k")]["handled"] == 1
+    assert (incident.seen, incident.parked) == (["order"], set())

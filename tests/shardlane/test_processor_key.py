@@ -3,9 +3,14 @@
 import threading
 
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 from pydantic import BaseModel
 
 from shardlane import KeyedBatchProcessor, SettingsError
+from shardlane.parking.events import redrive_event
+from shardlane.parking.keys import key_hash
+from tests.shardlane.parking.lots import parked as parked_record
+from tests.shardlane.parking.lots import parked_key
 from tests.support.entries import Context, reported
 from tests.support.parking_function import Deployment, event_from
 
@@ -107,3 +112,50 @@ def test_any_key_can_be_stored(value):
 def test_a_key_that_is_not_a_function_is_rejected():
     with pytest.raises(SettingsError, match=r"key must be a synchronous function.*got 'id'"):
         KeyedBatchProcessor(key="id")
+
+
+def test_parked_partition_key_is_found_in_a_large_lot():
+    before, replica = Deployment(), Replica(0)
+    before.function(replica)(changes(1), Context())
+    others = sorted(map(str, range(20_000)), key=key_hash)[:60]
+    for key in others:
+        before.store.park_first(parked_key(key, consumer="orders"), parked_record(0, key))
+    after = Deployment(before.store, key=row_id)
+    after.function(replica)(changes(1, start=1), Context())
+    assert (replica.applied, after.parked()["table"]) == ([], 2)
+
+
+def test_record_that_is_parked_for_crashes_cannot_overtake_an_unwritten_one():
+    class Killed(BaseException):
+        pass
+
+    app, buffer, written = Deployment(), [], []
+
+    def handle(record):
+        if record.json()["n"] == 1:
+            raise Killed
+        buffer.append(record.json()["n"])
+
+    @app.processor.entrypoint
+    def function(event, context):
+        buffer.clear()
+        response = process_partial_response(event, handle, app.processor, context)
+        redrive()  # The schedule fires before the function has written its buffer.
+        written.extend(buffer)
+        return response
+
+    def redrive():
+        other = Deployment(app.store, clock=app.clock)
+        function = other.function(lambda record: written.append(record.json()["n"]))
+        thread = threading.Thread(target=function, args=(redrive_event(), Context()))
+        thread.start()
+        thread.join()
+
+    event = changes(1, 1)
+    event["Records"][0]["shardlane"] = {"count_attempts": True}
+    for _ in range(2):
+        with pytest.raises(Killed):
+            function(event, Context())
+    function(event, Context())
+    redrive()
+    assert written == [0, 1]

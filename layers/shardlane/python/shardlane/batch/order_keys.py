@@ -77,6 +77,7 @@ def _derive_keys(batch: Batch, names_of: Callable[[Record], Names]) -> list[Name
                 # The record has a key that is unknown for now, so nothing may overtake it.
                 batch.count_attempt(position, error, 0.0)
                 batch.note_failure(position, Verdict(Action.STOP, batch.policies.reason(error)))
+                batch.stopped.add(position)
                 batch.schedule.stop(position)
                 break
             names.append(unkeyed_names(record))
@@ -165,6 +166,7 @@ def derive_keys(batch: Batch, order_key_of: Callable[[Record], str]) -> None:
                 # The record has a key that is unknown for now, so nothing may overtake it.
                 batch.count_attempt(position, error, 0.0)
                 batch.note_failure(position, Verdict(Action.STOP, batch.policies.reason(error)))
+                batch.stopped.add(position)
                 batch.schedule.stop(position)
                 return
             batch.records.set_key(position, unkeyed(record))
