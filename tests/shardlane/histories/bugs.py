@@ -10,7 +10,6 @@ import pytest
 
 from shardlane import aggregate, policy, processor
 from shardlane.batch import executors as workers
-from shardlane.batch import order_keys
 from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.schedule import Schedule
@@ -98,12 +97,14 @@ def reports_failures_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def starts_although_the_quarantine_is_unknown(patch: pytest.MonkeyPatch) -> None:
-    def careless(batch: Batch, *_: Any) -> bool:
-        with suppress(StoreUnavailable):
-            batch.settlement.look_up(batch.records.keys)
-        return True
+    look_up = OpenLot.look_up
 
-    patch.setattr(order_keys, "look_up_parked_keys", careless)
+    def careless(self, keys):
+        with suppress(StoreUnavailable):
+            return look_up(self, keys)
+        return Lookup({}, truncated=False)
+
+    patch.setattr(OpenLot, "look_up", careless)
 
 
 def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:

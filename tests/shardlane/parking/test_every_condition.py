@@ -11,13 +11,11 @@ from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchType
 
 from shardlane import credit, settlement
 from shardlane.batch.dispatch import Dispatcher
-from shardlane.parking import hold, selection
-from shardlane.parking import redrive as redriving
+from shardlane.parking import hold, redrive_time, selection
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.records import Parked
-from shardlane.parking.redrive import Redrive
 from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import First, MemoryParkingStore, Tries
 from shardlane.policy import Action, Policies, Verdict
@@ -439,7 +437,7 @@ def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("shardlane.batch.failures.FAIR_SHARE", 0.0)
+    patch.setattr("shardlane.batch.state.FAIR_SHARE", 0.0)
 
 
 def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:
@@ -557,7 +555,7 @@ _SPEND, _PARK_FIRST = credit.Credit.spend, OpenLot.park_first
 
 REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
     "the hold outlasts the time-out": (
-        redriving,
+        redrive_time,
         "SKEW_MS",
         0,
         in_a_redrive.test_the_hold_outlasts_the_time_out,
@@ -603,9 +601,9 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         in_a_redrive.test_code_that_does_not_know_the_marker_finds_one_valid_record,
     ),
     "the event brings the time": (
-        Redrive,
-        "_now_ms",
-        lambda self: self.clock.wall_ms(),
+        redrive_time.RunTimer,
+        "now_ms",
+        lambda self: self._clock.wall_ms(),
         in_a_redrive.test_the_event_may_bring_the_time,
     ),
     "a key has a next try": (
@@ -627,8 +625,8 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         in_a_redrive.test_its_own_policy_may_drop_a_record,
     ),
     "a record needs half of the time-out": (
-        Redrive,
-        "_has_time",
+        redrive_time.RunTimer,
+        "has_time",
         _yes,
         in_a_redrive.test_a_record_starts_only_while_half_of_the_time_out_is_left,
     ),
@@ -700,15 +698,15 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         rules.test_early_attempts_stop_after_three_failures,
     ),
     "a suspect key runs alone": (
-        Redrive,
-        "_is_suspect",
-        _no,
+        ParkedKey,
+        "is_suspect",
+        False,
         rules.test_a_process_killer_does_not_starve_the_keys_that_shared_its_claim,
     ),
     "a suspect key runs record by record": (
-        Redrive,
-        "_needs_isolation",
-        _no,
+        hold.Hold,
+        "needs_isolation",
+        False,
         rules.test_after_a_crash_records_are_deleted_one_at_a_time,
     ),
     "a batch drains more than it parks": (

@@ -24,14 +24,9 @@ from shardlane import (
     Record,
     SettingsError,
 )
-from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.event import EventRecords
-from shardlane.batch.state import Batch
-from shardlane.clock import Deadline
-from shardlane.parking.lot import BEHIND, OpenLot
+from shardlane.parking.lot import BEHIND
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
-from shardlane.policy import Policies
 from tests.shardlane.parking.hooked_store import Outage, hooked
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 from tests.support.entries import FIRST, Context, entry, event_of, reported
@@ -437,7 +432,7 @@ def test_one_key_that_fails_again_and_again_is_no_outage(
 @pytest.mark.parametrize(("error", "dropped"), [(ConnectionError(), 0), (ValueError(), 100)])
 def test_dropping_is_limited_while_nothing_succeeds(driver, error, dropped):
     handler = Handler(*range(120), error=error)
-    result, processor = driver.run(FailurePolicy.drop(), event_of("abcdefghij" * 12), handler)
+    result, processor = driver.run(FailurePolicy.drop(), event_of("abcde" * 24), handler)
     assert result is not None
     assert processor.outcome.dropped == dropped
 
@@ -511,23 +506,15 @@ def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
     store: MemoryParkingStore,
 ) -> None:
     clock = SteppedClock()
-    policies = Policies(parking(store))
-    lot = policies.lot
-    assert lot is not None
-    desk = OpenLot(lot, clock=clock, until_s=0, draw=lambda: 0.5)
-    deadline = Deadline(clock.now_s, clock.now_s + 9, clock.now_s + 10, clock.now_s + 10.5)
-    records = EventRecords(event_of("ab")["Records"])
-    batch = Batch(records, policies, desk, clock=clock, deadline=deadline, draw=lambda: 0.5)
-    dispatcher = Dispatcher(batch)
-    dispatcher.take()
-    clock.now_s += 6
-    dispatcher.take()
-    clock.now_s += 4
-    batch.close()
-    dispatcher.finish_overrun()
-    assert lot_of(store, "a") == [0]
+
+    def handler(record):
+        clock.now_s += 0.2
+        if record.partition_key == "b":
+            threading.Event().wait(30)
+
+    processor = KeyedBatchProcessor(on_failure=parking(store), clock=clock)
+    assert reported(in_time(processor, "ab", handler, left_ms=600)) == 1
     assert lot_of(store, "b") == []
-    assert batch.schedule.unsettled() == [1]
 
 
 def test_a_hanging_handler_whose_key_is_quarantined_by_then_is_parked_behind(

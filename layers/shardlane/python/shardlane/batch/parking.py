@@ -40,6 +40,8 @@ class Parking:
             self.batch.schedule.settle_behind(parked)
             if position in parked:
                 self.batch.schedule.settle(position)
+            elif self.batch.records.keys[position] in self.batch.park_only:
+                raise ParkingError("the key was redriven meanwhile and must be looked up again")
             return position in parked
 
     def watch_for_crashes(self) -> None:
@@ -119,6 +121,7 @@ class Parking:
         if self.batch.source is None:
             return 0.0
         is_first = self._first_positions[self.batch.records.keys[position]] == position
+        is_first &= position not in self.batch.key_errors  # Its key may be that of any record.
         if is_first and not self.batch.source.is_partly_processed:
             return 0.0
         left_s = self.batch.deadline.answer_s - self.batch.clock.monotonic_s()

@@ -31,7 +31,7 @@ from shardlane.batch.watchdog import Watch
 from shardlane.calls import Call, Handler, bound_to, is_async
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
 from shardlane.credit import Credit
-from shardlane.errors import BadRecord, SettingsError
+from shardlane.errors import SettingsError
 from shardlane.policy import Policies
 from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
 from shardlane.rules import OVERTAKEN_WARNING
@@ -101,11 +101,8 @@ class Runner:
         )
         if not records.keys:
             return batch
-        partition_keys: list[str] = []
-        if self.key is not None:
-            partition_keys = list(records.keys)
-            order_keys.derive_keys(batch, self._key_function(self.key))
-        if lot is not None and not order_keys.look_up_parked_keys(batch, partition_keys):
+        order_keys.assign_keys(batch, self.key, self.model)
+        if batch.blocked:
             return batch
         failures = Failures(batch)
         recovery = Recovery(failures, self._notebook(batch, handler))
@@ -135,7 +132,7 @@ class Runner:
             records, self.policies, may_start, **self._batch_settings(context, source)
         )
         if self.key is not None:
-            order_keys.check_redriven_keys(batch, self._key_function(self.key))
+            order_keys.check_redriven(batch, self.key, self.model, self._open_lot(batch.deadline))
         dispatcher = RedriveDispatcher(batch, RedriveFailures(batch, self._redrive_suspects))
         with self._watching(batch, partial(report_redrive, dispatcher, on_timeout)):
             self._call_handlers(dispatcher, handler, context)
@@ -198,26 +195,6 @@ class Runner:
         if self.bulk_size:
             return lambda records: call([parsed(record) for record in records])
         return lambda record: call(parsed(record))
-
-    def _key_function(self, key: Callable[[Record], object]) -> Callable[[Record], str]:
-        from shardlane.order_key import order_key_of
-
-        model = self.model
-        if model is None or is_of_whole_record(model):
-            return partial(order_key_of, key=key)
-
-        def with_value(record: Record) -> str:
-            try:
-                record.with_value(value_of(record, model))
-            except BadRecord as invalid:
-                # A record that fails validation can still have a readable key.
-                try:
-                    return order_key_of(record, key)
-                except AttributeError:
-                    raise invalid from None
-            return order_key_of(record, key)
-
-        return with_value
 
     def _open_lot(self, deadline: Deadline) -> OpenLot | None:
         if self.policies.lot is None:

@@ -126,6 +126,8 @@ class Batch:
         self.has_overtaken = False
         """Whether a sink accepted a record after it rejected an earlier one of the same key."""
         self.key_errors: dict[int, Exception] = {}
+        self.park_only: set[str] = set()
+        """Former names of order keys. If one is lifted, its records need a new lookup."""
         self._first_failures: list[Failure] = []
         self._failed = self._parked = self._retries = 0
         self._too_many_fail = self._needs_successes = False
