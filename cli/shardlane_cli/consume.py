@@ -9,10 +9,11 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from shardlane import FailurePolicy, Park, ParkingLot
 from shardlane.consumer import (
@@ -31,20 +32,24 @@ from shardlane.consumer import (
     by_key,
     workers,
 )
-from shardlane.errors import SettingsError, ShardlaneError
+from shardlane.errors import HandlerTimeout, SettingsError, ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.operations import iter_keys
 from shardlane.parking.redrive import End
 from shardlane.policy import OnFailure
+from shardlane.validation import check_integer, check_number
 from shardlane_cli import compat
 from shardlane_cli.aws import Clients, add_account, explained
 from shardlane_cli.lot import batched
+from shardlane_cli.status_server import status_server
 from shardlane_cli.terminal import counted, duration
 from shardlane_cli.text import printable
 
 LINE_S = 5.0
 TROUBLES = ("dropped", "parked", "retries", "throttles", "read_errors", "leases_lost")
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
+BLOCKED_LOOP_S = 5.0
+"""How long an unhealthy worker waits for its event loop before it exits without a handover."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -52,7 +57,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "Call a handler at least once for every record of a stream. Each key's records are "
         "processed in order, unless you use several --workers without --by-key or --key. SIGINT or "
         "SIGTERM stops the consumer after running handlers finish; a second signal exits "
-        "immediately. SIGUSR1 retries all parked keys. Exits with 1 if a handler did not finish."
+        "immediately. SIGUSR1 retries all parked keys (not on Windows). Exits with 1 if a handler "
+        "timed out or did not finish."
     )
     parser.add_argument("stream", metavar="STREAM", help="stream name or ARN")
     parser.add_argument(
@@ -64,6 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     _add_reading_arguments(parser)
     _add_processing_arguments(parser)
+    _add_failure_arguments(parser)
     add = parser.add_argument_group("output").add_argument
     add("--metrics", action="store_true", help="print CloudWatch embedded metrics once per minute")
     add("--keys", action="store_true", help="include partition keys in the metric lines")
@@ -72,6 +79,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="omit exception messages, which can quote payloads, from logs and parked records",
     )
+    add(
+        "--status-port",
+        type=int,
+        metavar="PORT",
+        help="serve /health and, with shardlane[prometheus] installed, /metrics on this port",
+    )
+    add("--status-host", default="127.0.0.1", metavar="ADDRESS", help="address for --status-port")
     add("--quiet", action="store_true", help="do not print the periodic status line")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="warning", help="minimum level of log messages")
@@ -121,6 +135,7 @@ def _add_processing_arguments(parser: argparse.ArgumentParser) -> None:
         "partition key and that ID (implies --by-key)",
     )
     add("--batch", type=int, metavar="SIZE", help="call the handler with up to SIZE records")
+    add("--unique-keys", action="store_true", help="pass at most one record of each key per batch")
     add(
         "--drain",
         type=float,
@@ -128,6 +143,9 @@ def _add_processing_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         help="time to wait for running handlers when stopping",
     )
+
+
+def _add_failure_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("failures").add_argument
     add(
         "--on-failure",
@@ -140,10 +158,22 @@ def _add_processing_arguments(parser: argparse.ArgumentParser) -> None:
         "--attempts", type=int, default=3, metavar="N", help="maximum number of attempts per record"
     )
     add(
+        "--handler-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="release the shards and exit if a handler call takes longer; requires --leases "
+        "dynamodb:TABLE and a supervisor that restarts the process",
+    )
+    add(
         "--parking-table",
         metavar="TABLE",
         help="DynamoDB table for parked records; required for park. Keep it after changing the "
         "policy, so that new records cannot overtake parked ones",
+    )
+    add(
+        "--redrive-stream",
+        metavar="NAME",
+        help="at startup, pass the records that were parked from this other stream to the handler",
     )
     add(
         "--consumer",
@@ -159,6 +189,16 @@ def execute(given: argparse.Namespace) -> int:
     if not given.parking_table and (given.on_failure == "park" or given.redrive):
         option = "--redrive" if given.redrive else "--on-failure park"
         raise SettingsError(f"{option} requires --parking-table")
+    if given.redrive_stream is not None and not given.parking_table:
+        raise SettingsError("--redrive-stream requires --parking-table")
+    if given.unique_keys and given.batch is None:
+        raise SettingsError("--unique-keys requires --batch")
+    if given.handler_timeout is not None:
+        check_number("--handler-timeout", given.handler_timeout, exclusive=True)
+        if given.leases == "memory":
+            raise SettingsError("--handler-timeout requires --leases dynamodb:TABLE")
+    if given.status_port is not None:
+        check_integer("--status-port", given.status_port, 0, 65_535)
     log = logging.StreamHandler()
     log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
     logging.basicConfig(level=given.log_level.upper(), handlers=[log])
@@ -262,16 +302,24 @@ async def _consume(given: argparse.Namespace, handler: Callable[[Any], Any]) -> 
         key=None if given.key is None else function_of("--key", given.key),
         error_messages=not given.no_error_messages,
         filter_by_hash_range=given.filter_by_hash_range,
+        handler_timeout_s=given.handler_timeout,
     )
-    _stop_on_signals(subscription)
+    redrive = asyncio.Event()
+    if given.redrive:
+        redrive.set()
     helpers = asyncio.gather(
-        tell(subscription, given), _redrive_on_signal(subscription, at_start=given.redrive)
+        tell(subscription, given), _redrive_on_request(subscription, redrive, given.redrive_stream)
     )
     try:
-        if given.batch is not None:
-            return await subscription.run_batches(handler, size=given.batch)
-        key = by_key if given.by_key or given.key or given.workers == 1 else None
-        return await subscription.run(handler, workers(given.workers, key))
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(_handling_signals(subscription, redrive))
+            if given.status_port is not None:
+                host = given.status_host
+                port = stack.enter_context(status_server(subscription, host, given.status_port))
+                _say(f"serving /health and /metrics on {host}, port {port}")
+            if given.handler_timeout is not None:
+                stack.enter_context(_exiting_if_blocked(subscription))
+            return await _run(subscription, given, handler)
     finally:
         helpers.cancel()
         await asyncio.gather(helpers, return_exceptions=True)
@@ -279,43 +327,101 @@ async def _consume(given: argparse.Namespace, handler: Callable[[Any], Any]) -> 
         await leases.close()
 
 
-def _stop_on_signals(subscription: Subscription) -> None:
-    loop = asyncio.get_running_loop()
+async def _run(
+    subscription: Subscription, given: argparse.Namespace, handler: Callable[[Any], Any]
+) -> RunResult:
+    try:
+        if given.batch is not None:
+            return await subscription.run_batches(
+                handler, size=given.batch, unique_keys=given.unique_keys
+            )
+        key = by_key if given.by_key or given.key or given.workers == 1 else None
+        return await subscription.run(handler, workers(given.workers, key))
+    except HandlerTimeout as timeout:
+        _exit_now(1, f"exiting: {timeout}")
+
+
+@contextlib.contextmanager
+def _handling_signals(subscription: Subscription, redrive: asyncio.Event) -> Iterator[None]:
+    """Unlike the event loop's signal handlers, these work on Windows and with a blocked loop."""
+    loop, pid, is_stopping = asyncio.get_running_loop(), os.getpid(), False
 
     def stop() -> None:
         _say("stopping after running handlers finish; send the signal again to exit immediately")
-        # Not at once: its run may not have had its first turn yet.
-        loop.call_soon(subscription.stop)
-        for number in SIGNALS:
-            loop.add_signal_handler(number, leave)
+        subscription.stop()
 
-    def leave() -> None:
-        _say("exiting without waiting for running handlers")
-        os._exit(130)
+    def handle(number: int, _: object) -> None:
+        nonlocal is_stopping
+        if os.getpid() != pid:  # A thread of the application has forked this process.
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        elif number not in SIGNALS:
+            loop.call_soon_threadsafe(redrive.set)
+        elif is_stopping:
+            _exit_now(130, "exiting without waiting for running handlers")
+        else:
+            is_stopping = True
+            loop.call_soon_threadsafe(stop)
 
-    for number in SIGNALS:
-        loop.add_signal_handler(number, stop)
+    numbers = (*SIGNALS, signal.SIGUSR1) if hasattr(signal, "SIGUSR1") else SIGNALS
+    previous = {number: signal.signal(number, handle) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, each in previous.items():
+            signal.signal(number, signal.SIG_DFL if each is None else each)
 
 
-async def _redrive_on_signal(subscription: Subscription, *, at_start: bool) -> None:
-    requested = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, requested.set)
-    if at_start:
-        requested.set()
-    while await requested.wait():
+@contextlib.contextmanager
+def _exiting_if_blocked(subscription: Subscription) -> Iterator[None]:
+    """A timed-out call that blocks the event loop keeps ``run`` from raising."""
+    loop, ended = asyncio.get_running_loop(), threading.Event()
+
+    def watch() -> None:
+        while not ended.wait(1):
+            if not (health := subscription.health()):
+                responded = threading.Event()
+                loop.call_soon_threadsafe(responded.set)
+                if not responded.wait(BLOCKED_LOOP_S) and not ended.is_set():
+                    _exit_now(1, f"exiting with a blocked event loop: {health.reason}")
+
+    # This starts after the run has, because health() fails until then.
+    loop.call_soon(threading.Thread(target=watch, name="shardlane-exit", daemon=True).start)
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+def _exit_now(status: int, message: str) -> NoReturn:
+    """A normal exit would cancel the running handlers and wait for their threads."""
+    try:
+        threading.Timer(1, os._exit, [status]).start()  # The output may be what blocks.
+        _say(message)
+        sys.stdout.flush()
+    finally:
+        os._exit(status)
+
+
+async def _redrive_on_request(
+    subscription: Subscription, requested: asyncio.Event, other_stream: str | None
+) -> None:
+    """This task starts at the run's first await, when the subscription accepts redrives."""
+
+    async def redrive(stream: str | None) -> None:
         try:
-            subscription.stats()
-        except ConsumerError:  # it is still starting
-            await asyncio.sleep(0.1)
-            continue
-        requested.clear()
-        try:
-            _say(f"redrive: {await _redrive_all(subscription)}")
+            _say(f"redrive: {await _redrive_all(subscription, stream)}")
         except ShardlaneError as error:
             _say(f"redrive: {error}")
 
+    if other_stream is not None:
+        await redrive(other_stream)
+    while await requested.wait():
+        requested.clear()
+        await redrive(None)
 
-async def _redrive_all(subscription: Subscription) -> str:
+
+async def _redrive_all(subscription: Subscription, stream: str | None) -> str:
     """Retries every parked key, including those that are not due, and returns a summary."""
     lot = subscription.policies.lot
     if lot is None:
@@ -323,7 +429,7 @@ async def _redrive_all(subscription: Subscription) -> str:
     pages = batched((each.key for each in iter_keys(lot.open(), lot.consumer)), 100)
     total = released = handled = 0
     while keys := await asyncio.to_thread(lambda: next(pages, None)):
-        results = (await subscription.redrive(keys)).values()
+        results = (await subscription.redrive(keys, stream=stream)).values()
         total += len(keys)
         released += sum(each.end is End.LIFTED for each in results)
         handled += sum(each.handled for each in results)

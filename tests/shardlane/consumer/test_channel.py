@@ -313,10 +313,12 @@ def test_a_drain_finishes_what_started_and_what_came_before_it() -> None:
     assert shard.mark == ("2", 0)
 
 
-def test_a_drain_does_not_wait_for_a_key_that_is_backing_off() -> None:
+def test_a_drain_does_not_wait_for_a_key_that_keeps_failing() -> None:
     channel, shard = Timed(), reading()
     channel.offer(shard, [raw(0, "bad"), raw(1, "bad"), raw(2, "good"), raw(3, "good")])
-    channel.set_aside(channel.started(), due_s=60.0)
+    bad = channel.started()
+    bad.postponements = 3
+    channel.set_aside(bad, due_s=60.0)
     good = channel.started()
     assert number(good) == 2
     channel.halt(shard)
@@ -325,11 +327,12 @@ def test_a_drain_does_not_wait_for_a_key_that_is_backing_off() -> None:
     assert channel.take_at(60.0) is None
 
 
-def test_a_failure_during_a_drain_ends_it() -> None:
+def test_a_lasting_failure_during_a_drain_ends_it() -> None:
     channel, shard = Timed(lanes=2), reading()
     channel.offer(shard, [raw(0, "alice"), raw(1, "carol"), raw(2, "bob")])
     first, third = channel.started(), channel.started()
     channel.halt(shard)
+    first.postponements = 3
     channel.set_aside(first, due_s=1.0)
     channel.settle(third)
     assert channel.is_idle(shard)

@@ -66,7 +66,7 @@ def test_cloudwatch_takes_every_metric_of_a_line() -> None:
     (line,) = lines(STATS)
     found = {each.name: each for each in embedded_data(line)}
     declared = json.loads(line)["_aws"]["CloudWatchMetrics"][0]["Metrics"]
-    assert len(found) == len(declared) == 23
+    assert len(found) == len(declared) == 24
     values = {name: each.value for name, each in found.items()}
     assert values["RecordsHandled"] == 100
     assert values["RecordsRead"] == 120

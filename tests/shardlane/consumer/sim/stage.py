@@ -201,6 +201,9 @@ class Stage:
         *,
         on_failure: OnFailure | None = None,
         size: int = 100,
+        wait_ms: float = 50,
+        unique_keys: bool = False,
+        bounds: Bounds | None = None,
         **settings: Any,
     ) -> Subscription:
         """Starts one that calls ``handler`` with batches, and notes nothing."""
@@ -210,10 +213,10 @@ class Stage:
             start=Position.horizon(),
             on_failure=on_failure,
             kinesis=self.port,
-            tuning=_tuning(next(self._names), None, None),
+            tuning=_tuning(next(self._names), None, bounds),
             **settings,
         )
-        run = subscription.run_batches(handler, size=size)
+        run = subscription.run_batches(handler, size=size, wait_ms=wait_ms, unique_keys=unique_keys)
         self._runs.append((subscription, asyncio.create_task(run)))
         return subscription
 
@@ -226,7 +229,12 @@ class Stage:
         return await self.ended(subscription)
 
     async def kill(self, subscription: Subscription) -> None:
-        """It releases nothing."""
+        """Ends it as a crash would: it writes no last checkpoint and releases nothing."""
+        if (run := subscription._run) is not None:
+            run._leave = lambda coordinator: run._workers.stop(1)
+        await self.cancel(subscription)
+
+    async def cancel(self, subscription: Subscription) -> None:
         task = next(task for each, task in self._runs if each is subscription)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

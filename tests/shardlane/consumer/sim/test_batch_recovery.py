@@ -20,7 +20,7 @@ async def test_a_busy_key_catches_up_after_a_transient_failure(stage, parks, fai
         if failing.intersection(numbers):
             if len(numbers) == 1:
                 failing.remove(numbers[0])
-            raise ConnectionResetError
+            raise ValueError
         handled.extend(numbers)
 
     lot = ParkingLot(consumer="app", store=MemoryParkingStore(owns=stage.store.owns))

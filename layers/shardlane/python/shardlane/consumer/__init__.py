@@ -16,8 +16,16 @@ from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
 from shardlane.consumer.plan import by_key, workers
 from shardlane.consumer.position import Position
 from shardlane.consumer.producer import Acknowledged, Outgoing, Producer, Report, Unsent
+from shardlane.consumer.prometheus import PrometheusCollector, prometheus_metrics
 from shardlane.consumer.source import Source
-from shardlane.consumer.stats import EmbeddedMetricStats, RunResult, Stats, StatsInMemory, StatsSink
+from shardlane.consumer.stats import (
+    EmbeddedMetricStats,
+    Health,
+    RunResult,
+    Stats,
+    StatsInMemory,
+    StatsSink,
+)
 from shardlane.consumer.subscription import Subscription
 
 __all__ = [
@@ -27,12 +35,14 @@ __all__ = [
     "ConsumerError",
     "DynamoDBLeaseStore",
     "EmbeddedMetricStats",
+    "Health",
     "HeldRecord",
     "LeaseTimings",
     "MemoryLeaseStore",
     "Outgoing",
     "Position",
     "Producer",
+    "PrometheusCollector",
     "Report",
     "RunResult",
     "Source",
@@ -43,6 +53,7 @@ __all__ = [
     "Tuning",
     "Unsent",
     "by_key",
+    "prometheus_metrics",
     "workers",
 ]
 

@@ -67,7 +67,11 @@ class Channel:
     def has_room(self, shard: ShardProgress, expected_bytes: int = 0) -> bool:
         """Reserve room for a read until the next ``offer``, or notify the shard later."""
         with self._lock:
-            return not shard.halted and self._budget.reserve(shard, expected_bytes)
+            if not shard.halted and self._budget.reserve(shard, expected_bytes):
+                return True
+            if self._budget.is_starved(shard):
+                self._wake_any_worker()
+            return False
 
     def offer(
         self, shard: ShardProgress, records: Sequence[ServiceRecord], size_bytes: int
@@ -103,6 +107,7 @@ class Channel:
         with self._lock:
             shard.ended = True
             self._budget.cancel(shard)
+            self._wake_any_worker()
 
     def has_ended(self, shard: ShardProgress) -> bool:
         """Return whether an ended shard is completely settled, or notify it later."""
@@ -165,6 +170,21 @@ class Channel:
                 self._add_idle(wake)
             return batch
 
+    def can_grow(self, shards: Collection[ShardProgress]) -> bool:
+        """Return whether each shard can deliver more records before its open batch is settled.
+
+        The ``wake`` function of ``take_batch`` is also called when this may have changed.
+        """
+        with self._lock:
+            return not any(
+                shard.halted
+                or shard.ended
+                or shard.paused
+                or shard.is_full(self._admission.bounds)
+                or self._budget.is_starved(shard)
+                for shard in shards
+            )
+
     def settle(self, *deliveries: Delivery, handled: bool = False) -> None:
         """Settle started records that were ``handled``, dropped or parked."""
         with self._lock:
@@ -177,11 +197,10 @@ class Channel:
     def set_aside(self, delivery: Delivery) -> None:
         """Make a started record and its key wait until ``resume``."""
         with self._lock:
-            if delivery.shard.halted:
-                self._release(delivery)
-            else:
-                self._lanes.set_aside(delivery, self._clock_s())
-                self._wake_worker()
+            self._lanes.set_aside(delivery, self._clock_s())
+            if delivery.is_left_behind:
+                self._halt(delivery.shard)
+            self._wake_worker()
 
     def resume(self, delivery: Delivery) -> None:
         with self._lock:
@@ -189,10 +208,10 @@ class Channel:
                 self._lanes.prioritize(delivery)
                 self._wake_worker()
 
-    def release(self, delivery: Delivery) -> None:
-        """Leave a started record to the shard's next owner."""
+    def release(self, *deliveries: Delivery) -> None:
+        """Leave started records to their shards' next owners."""
         with self._lock:
-            self._release(delivery)
+            self._release(*deliveries)
 
     def confirm(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
         """Of records that were taken a while ago, return those whose handler may still be called.
@@ -209,7 +228,7 @@ class Channel:
                 if (
                     self.stopped
                     or now_s >= shard.deadline_s
-                    or (shard.halted and (blocked or each not in draining[shard]))
+                    or (shard.halted and each not in draining[shard])
                 ):
                     released.append(each)
                 elif blocked:
@@ -270,7 +289,7 @@ class Channel:
         """Return whether a halted shard is drained, or notify it later."""
         with self._lock:
             shard.watched = True
-            return all(each.state in ("settled", "abandoned") for each in shard.arrived)
+            return all(each.is_finished for each in shard.arrived)
 
     def close(self, shard: ShardProgress, *, lost: bool = False) -> None:
         """Start no more records of a shard, and freeze its watermark."""
@@ -307,6 +326,11 @@ class Channel:
         if self._idle and (self._lanes.ready or self._admission.turns):
             self._idle.popleft()()
 
+    def _wake_any_worker(self) -> None:
+        """Wake one worker even without new work, because it may have an open batch to flush."""
+        if self._idle:
+            self._idle.popleft()()
+
     def _release(self, *deliveries: Delivery) -> None:
         for each in deliveries:
             each.state = "abandoned"
@@ -314,14 +338,16 @@ class Channel:
         # The watermark can never pass these records, and no later record of their keys may start.
         # A shard that is not draining anyway must therefore restart from its checkpoint.
         for shard in dict.fromkeys(each.shard for each in deliveries):
-            self._halt(shard, close=not shard.halted, lost=not shard.halted)
+            restarts = not (shard.halted or self.stopped)
+            self._halt(shard, close=restarts, lost=restarts)
 
     def _halt(self, shard: ShardProgress, *, close: bool = False, lost: bool = False) -> None:
         shard.halted = True
         shard.closed |= close
         shard.lost |= lost
-        self._admission.discard(shard)
-        self._lanes.abandon(shard, keep=shard.to_finish())
+        keep = shard.to_finish()
+        self._admission.discard(shard, keep)
+        self._lanes.abandon(shard, keep)
         shard.forget_abandoned()
         shard.wake()
-        self._wake_worker()
+        self._wake_any_worker()

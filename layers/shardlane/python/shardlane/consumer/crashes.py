@@ -49,7 +49,7 @@ class _Search:
 
 
 class CrashDetector:
-    """Runs on the event loop. Only ``needs_marker`` may be called from other threads."""
+    """Runs on the event loop. Other threads may call ``needs_marker`` and ``markers_of``."""
 
     def __init__(self, client: LotClient) -> None:
         self._client = client
@@ -96,6 +96,9 @@ class CrashDetector:
         self._isolated = delivery
         markers.append(_marker("isolated", delivery.shard, *delivery.place))
         return await self._mark(markers[1])
+
+    def markers_of(self, delivery: Delivery) -> list[Record]:
+        return list(self._markers.get(delivery, ()))
 
     async def clear(self, delivery: Delivery) -> None:
         """Delete a record's markers, because its handler ended or it was parked."""

@@ -8,38 +8,40 @@ unsettled records.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
-from typing import assert_never
 
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.crashes import CRASHES, CrashDetector
+from shardlane.consumer.failure_log import FailureLog
 from shardlane.consumer.held_record import snapshot
 from shardlane.consumer.lot_client import LotClient
-from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.progress import MAX_DRAIN_POSTPONEMENTS, Delivery, ShardProgress
 from shardlane.consumer.redrive import Redriver
-from shardlane.consumer.stats import Counters, Held
+from shardlane.consumer.stats import Counters
+from shardlane.consumer.timeouts import HOLD_MS, Timeouts
 from shardlane.credit import Credit
-from shardlane.errors import ParkingError, ProcessCrashed, StoreUnavailable
+from shardlane.errors import HandlerTimeout, ParkingError, ProcessCrashed, StoreUnavailable
 from shardlane.parking.lot import LostOwnership
 from shardlane.parking.stores import MOST_BEHIND
-from shardlane.policy import Action, Outcome, Park, Policies, Verdict
+from shardlane.policy import Action, Park, Policies, Verdict
+from shardlane.rules import OVERTAKEN_WARNING, PartialResult
 from shardlane.settlement import Settlement
-from shardlane.tracebacks import TracebackLimiter
-
-_log = logging.getLogger(__name__)
 
 _WINDOW_S = 30.0
 """The period to which an explicit ``max_new_keys`` applies."""
-_WARNING_INTERVAL_S = 10.0
 _RETRY_MS = 1000.0
 """The average wait after an error of the parking table."""
 _LIFT_WAIT_MS = 50.0
 """How often a record checks whether the redrive of its key has finished."""
 _HOLD_WAIT_MS = 500.0
 """The same after a seek, when each check reads the table."""
+_HANG_WAIT_MS = 250.0
+"""How often a record that timed out checks whether another record has succeeded."""
+
+_DueTimes = dict[tuple[int, int], float]
+"""When the rejected records of one call are retried, by policy and number of failures."""
 
 
 class Parking:
@@ -66,42 +68,40 @@ class Failures:
         parking: Parking | None,
         counters: Counters,
         draw: Callable[[], float],
+        *,
+        drain_s: float,
     ) -> None:
+        self.timeouts: Timeouts | None = None
         self.is_watching = False
         """While False, ``needs_check`` is False for every record and workers may skip it."""
         self._channel = channel
-        self._policies = policies
+        self.policies = policies
         self._parking = parking
         self._counters = counters
         self._draw = draw
         self._loop = asyncio.get_running_loop()
-        self._held: dict[Delivery, Held] = {}
-        self._tracebacks = TracebackLimiter()
-        self._credit = Credit(self._loop.time)
+        self._drain_s = drain_s
+        self.log = FailureLog(policies, counters, self._loop.time)
+        self.credit = Credit(self._loop.time)
         self._credited = 0
-        self._next_warning_s = self._loop.time()
+        self._key_counts: dict[ShardProgress, int] = {}
         self._settlement = Settlement(
             policies,
             None,
             draw=draw,
-            credit=self._credit,
+            credit=self.credit,
             parked_keys=set() if parking is None else parking.client.keys,
             window_s=_WINDOW_S,
         )
 
-    @property
-    def held(self) -> list[Held]:
-        """The records that ``STOP`` keeps retrying, oldest first."""
-        self.forget_settled()
-        return list(self._held.values())
-
-    def forget_settled(self) -> None:
-        for each in list(self._held):
-            if each.state in ("settled", "abandoned"):
-                self._held.pop(each, None)
+    async def prepare(self, shard: ShardProgress) -> None:
+        """Read what earlier owners have stored. A newly taken shard must wait for this."""
+        await self.learn()
+        if self.timeouts is not None and await self.timeouts.read(shard):
+            self.is_watching = True
 
     async def learn(self) -> None:
-        """Read the parked keys. A newly taken shard must wait for this before it is read."""
+        """Read the parked keys."""
         if self._parking is not None:
             client = self._parking.client
             self._settlement.lot = await client.open()
@@ -111,11 +111,13 @@ class Failures:
 
     def search_for_crash(self, shard: ShardProgress, taken_ms: float) -> None:
         """Check whether a record of this shard killed its previous owner."""
-        policies = self._policies
-        stops = policies.of(ProcessCrashed()).action is Action.STOP or policies.max_new_keys == 0
-        if self._parking is not None and not stops:
+        if self._parking is not None and self._may_park(ProcessCrashed()):
             self.is_watching = True
             self._parking.crashes.search(shard, taken_ms)
+
+    def _may_park(self, error: Exception) -> bool:
+        """Return whether a record that ends its process is parked. It is never dropped."""
+        return self.policies.of(error).action is not Action.STOP and self.policies.max_new_keys != 0
 
     # --- before the handler -----------------------------------------------------------------
 
@@ -128,6 +130,8 @@ class Failures:
         for key in _parking_keys(delivery):
             if self._parking.client.keys.status(key) is not False:
                 return True
+        if self.timeouts is not None and self.timeouts.hang_of(delivery) is not None:
+            return True
         return self._parking.crashes.needs_marker(delivery)
 
     async def start(self, delivery: Delivery) -> bool:
@@ -136,10 +140,12 @@ class Failures:
             return False
         if self._parking is None:
             return True
+        if not await self._passes_timeouts(delivery):
+            return False
         crashes = self._parking.crashes
         if await crashes.is_suspect(delivery) and await crashes.is_fatal(delivery):
             delivery.failures = max(delivery.failures, CRASHES - 1)
-            await self._fail(delivery, Park(self._policies.reason(ProcessCrashed())))
+            await self._fail(delivery, Park(self.policies.reason(ProcessCrashed())))
             if delivery.state != "settled":
                 crashes.leave(delivery)  # The next attempt must find the markers again.
         elif self._channel.confirm([delivery]):
@@ -166,12 +172,38 @@ class Failures:
                 cleared.add(each.order_key)
         return self._channel.confirm(wanted)
 
-    async def has_suspect(self, batch: Sequence[Delivery]) -> bool:
-        """Return whether the records must run one by one, because one may kill the process."""
-        if self.is_watching and self._parking is not None:
-            for each in batch:
-                if await self._parking.crashes.is_suspect(each):
-                    return True
+    async def call_size(self, batch: Sequence[Delivery]) -> int:
+        """Return how many of the records may share a call, given that one may end the process."""
+        size = len(batch)
+        if not self.is_watching or self._parking is None:
+            return size
+        for index, each in enumerate(batch):
+            if index >= size:
+                break
+            limit = None if self.timeouts is None else self.timeouts.max_call_size(each)
+            if await self._parking.crashes.is_suspect(each):
+                limit = 1
+            if limit is not None:
+                size = min(size, max(index, limit))
+        return size
+
+    async def _passes_timeouts(self, delivery: Delivery) -> bool:
+        """Return True unless the record timed out before, and is therefore parked or postponed."""
+        timeouts = self.timeouts
+        if timeouts is None or (hang := timeouts.hang_of(delivery)) is None or hang.size > 1:
+            return True
+        message = f"the handler did not return within {timeouts.timeout_s:g} s"
+        error = HandlerTimeout(message, stack=hang.stack)
+        if not self._may_park(error):
+            return True
+        if timeouts.must_wait(delivery, hang):
+            self.postpone(delivery, _HANG_WAIT_MS)
+            return False
+        if not timeouts.is_cause(delivery, hang):
+            return True
+        park = Park(self.policies.reason(error))
+        park.__cause__ = error
+        await self._fail(delivery, park, hold_ms=HOLD_MS)
         return False
 
     async def _passes_lot(self, delivery: Delivery, batch: Sequence[Delivery]) -> bool:
@@ -188,7 +220,7 @@ class Failures:
                     self._retry(delivery, _LIFT_WAIT_MS)
                     return False
                 if await self._parking.redriver.may_delete_replayed(key):
-                    self._retry(delivery, _HOLD_WAIT_MS)
+                    self.postpone(delivery, _HOLD_WAIT_MS)
                     return False
                 await self._park_behind(client, key, delivery, batch)
         except ParkingError as error:
@@ -219,7 +251,9 @@ class Failures:
 
     # --- after the handler ------------------------------------------------------------------
 
-    async def finish(self, delivery: Delivery, error: Exception | None) -> None:
+    async def finish(
+        self, delivery: Delivery, error: Exception | None, due_s: _DueTimes | None = None
+    ) -> None:
         """Settle a record whose handler returned, or apply the policy for its ``error``."""
         if self._parking is not None:
             if delivery.shard.is_redrive and error is not None:
@@ -227,9 +261,42 @@ class Failures:
                 return
             await self._parking.crashes.clear(delivery)
         if error is None:
-            self._channel.settle(delivery, handled=True)
+            self._settle_handled([delivery])
         else:
-            await self._fail(delivery, error)
+            await self._fail(delivery, error, due_s=due_s)
+
+    async def finish_all(self, call: Sequence[Delivery]) -> None:
+        """Settle the records of a batch call that returned."""
+        if len(call) == 1:
+            await self.finish(call[0], None)  # Only a record that ran alone has crash markers.
+        else:
+            self._settle_handled(call)
+
+    async def finish_partial(self, call: Sequence[Delivery], result: PartialResult) -> None:
+        """Settle the accepted records of a batch call, and apply the policy to rejected ones."""
+        if result.has_overtaken:
+            self.log.warn(OVERTAKEN_WARNING)
+        self._settle_handled([call[index] for index in result.handled])
+        # Releasing thousands of records one by one would block the event loop.
+        failed = (call[index] for index in result.failed)
+        self._channel.release(*(x for x in failed if x.is_left_behind and not x.shard.is_redrive))
+        due_s: _DueTimes = {}
+        for index, error in result.failed.items():
+            if not call[index].is_finished:
+                await self.finish(call[index], error, due_s)
+            elif self._parking is not None:
+                await self._parking.crashes.clear(call[index])
+
+    def backoff_ms(self, call: Sequence[Delivery], error: Exception, failures: int) -> float:
+        """Report a call that failed as a whole, and return the delay before the next one."""
+        self.log.call_waits(call, error, failures)
+        return self.policies.of(error).backoff.wait_ms(failures, self._draw())
+
+    def _settle_handled(self, deliveries: Sequence[Delivery]) -> None:
+        self._channel.settle(*deliveries, handled=True)
+        for each in deliveries:
+            if each.first_error is not None:
+                self.log.recovered([each], each.first_error)
 
     def release(self, delivery: Delivery) -> None:
         """Leave a record whose handler was cancelled to the shard's next owner."""
@@ -237,30 +304,40 @@ class Failures:
             self._parking.crashes.leave(delivery)
         self._channel.release(delivery)
 
-    async def _fail(self, delivery: Delivery, error: Exception) -> None:
+    async def _fail(
+        self,
+        delivery: Delivery,
+        error: Exception,
+        *,
+        hold_ms: float = 0,
+        due_s: _DueTimes | None = None,
+    ) -> None:
         delivery.failures += 1
         self._counters.failures += 1
         if delivery.first_error is None:
             delivery.first_error = error
         handled = self._channel.handled
         if handled > self._credited:
-            self._credit.handled(handled - self._credited)
+            self.credit.handled(handled - self._credited)
             self._credited = handled
         try:
-            verdict = await self._judge(delivery, error)
+            verdict = await self._judge(delivery, error, hold_ms)
         except StoreUnavailable as unavailable:
             self._on_table_error(delivery, unavailable)
         else:
-            self._carry_out(delivery, error, verdict)
+            self._carry_out(delivery, error, verdict, {} if due_s is None else due_s)
 
-    async def _judge(self, delivery: Delivery, error: Exception) -> Verdict:
+    async def _judge(self, delivery: Delivery, error: Exception, hold_ms: float) -> Verdict:
         """Return the verdict on a failure. With ``PARK``, the record is already in the lot."""
+        drops = self.policies.of(error).action is Action.DROP
         finish = partial(
             self._settlement.finish,
             snapshot(delivery),
             error,
             delivery.failures,
             first_error=delivery.first_error,
+            hold_ms=hold_ms,
+            batch_keys=self._count_keys(delivery.shard) if drops else 0,
         )
         if self._parking is None:
             return finish()
@@ -270,7 +347,7 @@ class Failures:
         except StoreUnavailable:
             raise
         except ParkingError as rejection:
-            reason = self._policies.reason(error, delivery.first_error)
+            reason = self.policies.reason(error, delivery.first_error)
             return Verdict(Action.STOP, f"cannot be parked ({rejection}): {reason}")
         finally:
             # A table read that overlapped the write may have removed the key from the cache.
@@ -279,56 +356,53 @@ class Failures:
                 client.keys.add(delivery.order_key)
         return verdict
 
-    def _carry_out(self, delivery: Delivery, error: Exception, verdict: Verdict) -> None:
-        attempts = f"{delivery.failures} attempt{'s' * (delivery.failures != 1)}"
-        log = partial(self._log_failure, delivery, error, verdict)
-        if verdict.action is Action.PARK:
-            log(logging.ERROR, f"was parked with its key after {attempts}")
-            self._counters.parked += 1
-            self._channel.settle(delivery)
-        elif verdict.action is Action.DROP:
-            log(logging.WARNING, "was dropped")
-            self._counters.dropped += 1
-            self._channel.settle(delivery)
-        elif verdict.action is Action.RETRY:
-            self._counters.retries += 1
-            self._retry(delivery, verdict.wait_ms)
-        elif verdict.action is Action.STOP:
-            if delivery not in self._held:
-                log(logging.ERROR, f"failed after {attempts} and blocks its key until it succeeds")
-            self._hold(delivery, verdict.reason)
-            backoff = self._policies.of(error).backoff
-            self._retry(delivery, backoff.wait_ms(delivery.failures, self._draw()))
-        else:
-            assert_never(verdict.action)
+    def _count_keys(self, shard: ShardProgress) -> int:
+        """Return how many keys the shard's unsettled records had within the last second."""
+        if shard not in self._key_counts:
+            self._key_counts[shard] = len({each.order_key for each in shard.arrived.copy()})
+            self._loop.call_later(1, self._key_counts.pop, shard)
+        return self._key_counts[shard]
 
-    def _log_failure(
-        self, delivery: Delivery, error: Exception, verdict: Verdict, level: int, outcome: str
+    def _carry_out(
+        self, delivery: Delivery, error: Exception, verdict: Verdict, due_s: _DueTimes
     ) -> None:
-        details = verdict.reason
-        if not isinstance(error, Outcome) and self._tracebacks.admits(error, self._loop.time()):
-            details += "\n" + self._policies.traceback(error, delivery.first_error)
-        _log.log(level, "%s %s: %s", str(delivery), outcome, details)
-
-    def _hold(self, delivery: Delivery, reason: str) -> None:
-        before = self._held.get(delivery)
-        since_s = self._loop.time() if before is None else before.since_s
-        self._held[delivery] = Held(
-            delivery.shard.shard_id, delivery.sequence_number, delivery.failures, since_s, reason
-        )
+        self.log.verdict(delivery, error, verdict)
+        if verdict.action in (Action.PARK, Action.DROP):
+            self._channel.settle(delivery)
+            return
+        policy, wait_ms = self.policies.of(error), verdict.wait_ms
+        if verdict.action is Action.STOP:
+            delivery.postponements += 1
+            wait_ms = policy.backoff.wait_ms(delivery.failures, self._draw())
+        at_s = self._loop.time() + wait_ms / 1000
+        self._retry_at(delivery, due_s.setdefault((id(policy), delivery.failures), at_s))
 
     def _on_table_error(self, delivery: Delivery, error: ParkingError) -> None:
         if isinstance(error, LostOwnership):
             self._channel.release(delivery)
             return
-        if self._loop.time() >= self._next_warning_s:
-            self._next_warning_s = self._loop.time() + _WARNING_INTERVAL_S
-            _log.warning("%s is waiting for the parking table: %s", str(delivery), error)
-        self._retry(delivery, _RETRY_MS * 2 * self._draw())
+        self.log.warn("%s is waiting for the parking table: %s", str(delivery), error)
+        self.postpone(delivery, _RETRY_MS)
+
+    # --- waiting ----------------------------------------------------------------------------
+
+    def postpone(self, delivery: Delivery, mean_wait_ms: float) -> None:
+        """Make a record and its key wait for a random time, without counting an attempt."""
+        delivery.postponements += 1
+        self._retry(delivery, 2 * mean_wait_ms * self._draw())
+
+    def fits_drain(self, wait_s: float) -> bool:
+        """Return whether a stop or a handover has the time to wait this long for a retry."""
+        return wait_s < self._drain_s / 3
 
     def _retry(self, delivery: Delivery, wait_ms: float) -> None:
+        self._retry_at(delivery, self._loop.time() + wait_ms / 1000)
+
+    def _retry_at(self, delivery: Delivery, due_s: float) -> None:
+        if not self.fits_drain(due_s - self._loop.time()):
+            delivery.postponements += MAX_DRAIN_POSTPONEMENTS + 1
         self._channel.set_aside(delivery)
-        self._loop.call_later(wait_ms / 1000, self._channel.resume, delivery)
+        self._loop.call_at(due_s, self._channel.resume, delivery)
 
 
 def _parking_keys(delivery: Delivery) -> tuple[str, ...]:

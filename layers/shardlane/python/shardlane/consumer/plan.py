@@ -10,7 +10,8 @@ from shardlane.consumer.progress import Delivery
 from shardlane.consumer.threads import contained
 from shardlane.order_key import KeyFunction, order_key_of, unkeyed
 from shardlane.record import Record
-from shardlane.validation import check_callable, check_integer
+from shardlane.rules import check_key_function
+from shardlane.validation import check_integer
 
 MAX_WORKERS = 4096
 Key = Callable[[Record], str | None]
@@ -34,6 +35,8 @@ class WorkerPlan:
     batches: bool = False
     wait_s: float = 0.0
     """How long a batch waits for more records after its first one."""
+    unique_keys: bool = False
+    """Whether a batch call has at most one record of each key."""
 
     @property
     def lanes(self) -> int:
@@ -80,4 +83,5 @@ def workers(count: int, key: Key | None = None) -> WorkerPlan:
         ``await subscription.run(handle, workers(8, by_key))``
     """
     check_integer("workers", count, 1, MAX_WORKERS)
-    return WorkerPlan(count, None if key is None else check_callable("key", key))
+    check_key_function(key)
+    return WorkerPlan(count, key)

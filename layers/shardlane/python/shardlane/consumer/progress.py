@@ -20,6 +20,9 @@ ServiceRecord = Mapping[str, Any]
 State = Literal["waiting", "running", "backing off", "settled", "abandoned"]
 """An abandoned record will not be settled by this process, so the watermark never passes it."""
 
+MAX_DRAIN_POSTPONEMENTS = 2
+"""A record that was postponed more often is unlikely to succeed soon, so no drain waits for it."""
+
 
 @final
 class Delivery:
@@ -28,7 +31,7 @@ class Delivery:
     __slots__ = (
         *("shard", "raw", "sub", "size_bytes", "state", "started_s"),
         *("key", "lane", "custom_key", "key_error"),
-        *("failures", "first_error", "parked"),
+        *("failures", "first_error", "parked", "postponements"),
     )
 
     started_s: float
@@ -50,6 +53,18 @@ class Delivery:
         self.first_error: Exception | None = None
         self.parked = False
         """Whether it was already parked, in one transaction with an earlier record of its key."""
+        self.postponements = 0
+        """How often it had to wait other than for one of its policy's attempts."""
+
+    @property
+    def is_finished(self) -> bool:
+        return self.state in ("settled", "abandoned")
+
+    @property
+    def is_left_behind(self) -> bool:
+        """Whether another attempt is up to the shard's next owner."""
+        keeps_failing = self.postponements > MAX_DRAIN_POSTPONEMENTS
+        return self.shard.closed or (self.shard.halted and keeps_failing)
 
     @property
     def sequence_number(self) -> str:
@@ -175,15 +190,18 @@ class ShardProgress:
         """Return the records that a halted shard still runs.
 
         These are the records up to the last one that has started, which the next owner would
-        otherwise repeat. The watermark cannot pass a failed record, so nothing after one counts.
+        otherwise repeat. The watermark cannot pass a record that keeps failing, so nothing after
+        such a record counts.
         """
         found: set[Delivery] = set()
         before: list[Delivery] = []
         for each in () if self.closed else self.arrived:
-            if each.state in ("abandoned", "backing off"):
+            if each.state == "abandoned" or (
+                each.state == "backing off" and each.postponements > MAX_DRAIN_POSTPONEMENTS
+            ):
                 break
             before.append(each)
-            if each.state != "waiting":
+            if each.state in ("running", "settled"):
                 found.update(before)
                 before.clear()
         return found

@@ -10,11 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from shardlane.calls import Call
+from shardlane.calls import Call, bound_to, is_async
+from shardlane.consumer.batch_worker import BatchWorker
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.config import Tuning
 from shardlane.consumer.control_plane import PatientCaller, identified
@@ -33,7 +35,9 @@ from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
 from shardlane.consumer.threads import loop_clock
-from shardlane.consumer.worker_pools import worker_pool
+from shardlane.consumer.timeouts import Timeouts
+from shardlane.consumer.watchdog import Watchdog
+from shardlane.consumer.worker_pools import TaskWorkers, ThreadWorkers, WorkerPool
 from shardlane.order_key import KeyFunction
 from shardlane.policy import Policies
 from shardlane.tracebacks import TracebackLimiter
@@ -43,6 +47,9 @@ _log = logging.getLogger("shardlane.consumer.subscription")
 _STALLED_S = 10.0
 """After this long without a response from the lease table, the wait counts as lag."""
 _KEY_RETRY_S = 1.0
+_GRACE_S = 1.0
+"""How long a cancelled run waits for its handlers to end."""
+_POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +63,7 @@ class Settings:
     policies: Policies
     key: KeyFunction | None
     filter_by_hash_range: bool
+    handler_timeout_s: float | None
     report_to: StatsSink | None
     tuning: Tuning
 
@@ -88,33 +96,88 @@ class Run:
         )
         self.parking = self._new_parking()
         self.failures = Failures(
-            self.channel, settings.policies, self.parking, self.counters, environment.random.random
+            self.channel,
+            settings.policies,
+            self.parking,
+            self.counters,
+            environment.random.random,
+            drain_s=self._timings.drain_s,
         )
-        self._workers = worker_pool(
-            handler, plan, self.channel, self.failures, has_threads=environment.has_threads
-        )
+        self._workers = self._new_workers(handler)
+        self._timed_out: asyncio.Future[None] = self._loop.create_future()
+        self.watchdog = self._new_watchdog()
+        self._taken_s: dict[str, float] = {}
         self._sync: ShardSync
         self._coordinator: LeaseCoordinator | None = None
 
     async def run(self, stop: asyncio.Event) -> RunResult:
         """Consume until ``stop`` is set, then drain and release the leases.
 
-        A permanent error is raised after the same shutdown.
+        A permanent error is raised after the same shutdown. A cancellation or a handler timeout
+        is raised after the finished records are checkpointed.
         """
         preparing = asyncio.create_task(self._prepare())
         stopping = asyncio.create_task(stop.wait())
         reporting = asyncio.create_task(self._report())
         try:
-            await asyncio.wait([preparing, stopping], return_when=asyncio.FIRST_COMPLETED)
+            await _first_of(preparing, stopping)
             if preparing.done() and not stop.is_set():
                 self._coordinator = preparing.result()
                 await self._consume(self._coordinator, stopping)
             return self._result()
         finally:
-            await _cancelled(preparing, stopping, reporting)
             self._report_once()
             if self.parking is not None:
                 self.parking.close()
+            await _cancelled(preparing, stopping, reporting)
+
+    def _new_workers(self, handler: Call) -> WorkerPool:
+        """Return the pool that suits the handler and the plan."""
+        plan, channel, failures = self._plan, self.channel, self.failures
+        call = bound_to(handler, keyword="records" if plan.batches else "record")
+        in_threads = self._environment.has_threads and not is_async(handler)
+
+        async def call_on_loop(argument: Any) -> Any:
+            return call(argument)
+
+        chosen = call if in_threads or is_async(handler) else call_on_loop
+        if plan.batches:
+            return BatchWorker(channel, failures, chosen, plan, in_thread=in_threads)
+        return (ThreadWorkers if in_threads else TaskWorkers)(channel, failures, chosen, plan.count)
+
+    def _new_watchdog(self) -> Watchdog:
+        parking, timeout_s, timeouts = self.parking, self._settings.handler_timeout_s, None
+        if parking is not None and timeout_s is not None:
+            self.failures.timeouts = timeouts = Timeouts(
+                client=parking.client,
+                channel=self.channel,
+                crashes=parking.crashes,
+                credit=self.failures.credit,
+                redriver=parking.redriver,
+                slots=self._workers.slots,
+                timeout_s=timeout_s,
+                leading_s=self._leading_s,
+            )
+            parking.redriver.key_filter = timeouts.redrive_filter
+        return Watchdog(
+            slots=self._workers.slots,
+            timeout_s=timeout_s,
+            has_threads=self._environment.has_threads,
+            on_timeout=self._on_timeout,
+            report=timeouts.report if timeouts else lambda calls: None,
+            protect=timeouts.protect if timeouts else lambda calls: None,
+        )
+
+    def _on_timeout(self) -> None:
+        self.channel.stop()
+        if not self._timed_out.done():
+            self._timed_out.set_result(None)
+
+    def _leading_s(self) -> float | None:
+        coordinator = self._coordinator
+        if coordinator is None or (first := coordinator.first_shard_id) not in coordinator.shards:
+            return None
+        return self._clock_s() - self._taken_s[first]
 
     def _new_parking(self) -> Parking | None:
         policies = self._settings.policies
@@ -129,6 +192,7 @@ class Run:
             counters=self.counters,
             assign_keys=partial(self._plan.assign_keys, order_key=self._settings.key),
             cancel_handlers=self._cancel_handlers,
+            stream=self._settings.stream.rpartition("/")[2],
         )
         return Parking(client, redriver)
 
@@ -173,12 +237,13 @@ class Run:
         )
 
         def consumer_of(held: HeldLease) -> ShardConsumer:
-            consumer = ShardConsumer(
+            self._taken_s[held.lease.shard_id] = self._clock_s()
+            consumer: ShardConsumer = ShardConsumer(
                 held=held,
                 sync=self._sync,
                 channel=self.channel,
                 read_shard=read,
-                learn_parked_keys=self.failures.learn,
+                learn_parked_keys=lambda: self.failures.prepare(consumer.reading),
                 abandon=self._cancel_handlers,
                 counters=self.counters,
                 random=random,
@@ -201,6 +266,7 @@ class Run:
 
     async def _consume(self, coordinator: LeaseCoordinator, stopping: asyncio.Task[Any]) -> None:
         self._workers.start()
+        self.watchdog.start()
         syncing = asyncio.create_task(self._sync.run())
         workers_failing = asyncio.create_task(self._workers.failed())
         work = [
@@ -211,20 +277,30 @@ class Run:
         ]
         if self.parking is not None:
             work.append(asyncio.create_task(self.parking.redriver.run_on_schedule()))
+        if self.failures.timeouts is not None:
+            work.append(asyncio.create_task(self.failures.timeouts.delete_obsolete_notes()))
+        leaves = False
         try:
-            await asyncio.wait([*work, stopping], return_when=asyncio.FIRST_COMPLETED)
-            await _cancelled(syncing)
+            await _first_of(*work, stopping, self._timed_out)
+            syncing.cancel()
             # Drain first and stop the workers last: the final checkpoints need their results.
-            if not workers_failing.done():
-                await self._drain(coordinator)
+            if not (workers_failing.done() or self.watchdog.error):
+                work.append(asyncio.create_task(self._drain(coordinator)))
+                await _first_of(work[-1], self._timed_out)
+            if self.watchdog.error is not None:
+                leaves = True
+                self.channel.stop()
+                await _until(self._only_hung_calls_remain, self._timings.drain_s)
+                raise self.watchdog.error
             for task in work:
                 if task.done() and not task.cancelled():
                     task.result()
+        except asyncio.CancelledError:
+            leaves = True
+            raise
         finally:
-            self.channel.stop()  # Before any await, in case this task is cancelled again.
-            await _cancelled(*work)
-            await self._workers.stop()
-            await coordinator.abort()
+            self.channel.stop()  # Before any await, so that no cancelled call counts as a failure.
+            await _uninterrupted(self._end(coordinator, work, leaves=leaves))
 
     async def _drain(self, coordinator: LeaseCoordinator) -> None:
         if self.parking is None:
@@ -233,6 +309,37 @@ class Run:
         await asyncio.gather(coordinator.stop(), self.parking.redriver.stop(self._timings.drain_s))
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.parking.crashes.flush(), self._timings.answer_s)
+
+    async def _end(
+        self, coordinator: LeaseCoordinator, work: Sequence[asyncio.Task[Any]], *, leaves: bool
+    ) -> None:
+        try:
+            if leaves:
+                await self._leave(coordinator)
+            else:
+                await self._workers.stop(_GRACE_S)
+        finally:
+            self.watchdog.stop()
+            await _cancelled(*work)
+            await coordinator.abort()
+            for shard in {each.shard for slot in self._workers.slots for each in slot.call}:
+                self.channel.close(shard, lost=True)  # Its handler sees record.lease_lost.
+
+    async def _leave(self, coordinator: LeaseCoordinator) -> None:
+        """Checkpoint and release the shards without draining them.
+
+        After a cancellation, the lease of a running call is left to expire, which gives the call
+        time to end before another process repeats it.
+        """
+        workers, watchdog = self._workers, self.watchdog
+        await asyncio.gather(workers.stop(_GRACE_S), _until(self._only_hung_calls_remain, _GRACE_S))
+        await _until(lambda: not watchdog.is_reporting, self._timings.ttl_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._timings.answer_s):
+                await coordinator.leave(lambda x: not watchdog.error and workers.is_running(x))
+
+    def _only_hung_calls_remain(self) -> bool:
+        return all(slot.timed_out or not slot.call for slot in self._workers.slots)
 
     async def seek(self, position: Position) -> tuple[str, ...]:
         """Move the owned shards to which the position applies, and return their IDs."""
@@ -262,7 +369,7 @@ class Run:
             ),
             channel_depth=usage["waiting"],
             keys_aside=usage["keys_aside"],
-            held=tuple(self.failures.held),
+            held=tuple(self.failures.log.held),
             stalled_ms=stalled_s * 1000 if stalled_s > _STALLED_S else 0.0,
             parking=None if self.parking is None else self.parking.redriver.stats,
         )
@@ -280,7 +387,7 @@ class Run:
     async def _report(self) -> None:
         while True:
             await asyncio.sleep(self._settings.tuning.report_s)
-            self.failures.forget_settled()
+            self.failures.log.forget_settled()
             self._report_once()
 
     def _report_once(self) -> None:
@@ -290,6 +397,31 @@ class Run:
             self._settings.report_to.take(self.stats(), self._environment.wall_ms())
         except Exception as error:  # A failing sink must not stop the consumer.
             _log.warning("Cannot report the statistics: %r", error)
+
+
+async def _first_of(*futures: asyncio.Future[Any]) -> None:
+    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def _until(condition: Callable[[], bool], within_s: float) -> None:
+    """Poll a condition that other threads change, so that they need not signal every call."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(within_s):
+            while not condition():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+
+
+async def _uninterrupted(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Delay cancellations until a short cleanup has ended. AnyIO cancels at every await."""
+    task, cancellation = asyncio.create_task(cleanup), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    task.result()
+    if cancellation is not None:
+        raise cancellation
 
 
 async def _cancelled(*tasks: asyncio.Task[Any]) -> None:

@@ -40,6 +40,8 @@ class Counters:
     """Aggregated user records that ``filter_by_hash_range`` discarded."""
     gaps: int = 0
     """How often records may have expired from the stream before they were read."""
+    recovered: int = 0
+    """Records that were handled after a failed attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,18 @@ class RunResult:
     def is_clean(self) -> bool:
         """Whether every handler that had started also finished."""
         return not self.undrained
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of ``Subscription.health``. It is true if ``ok`` is."""
+
+    ok: bool
+    reason: str
+    """One line of text, without keys, payloads or exception messages of the handler."""
+
+    def __bool__(self) -> bool:
+        return self.ok
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +168,7 @@ _COUNTERS = {
     "Gaps": "gaps",
     "RecordsOutsideRange": "outside_range",
     "RecordsRedriven": "redriven",
+    "RecordsRecovered": "recovered",
 }
 """Published as the increase since the previous report. The other metrics are gauges."""
 _UNITS = {

@@ -10,6 +10,7 @@ from dataclasses import replace
 from shardlane.calls import Call
 from shardlane.consumer.config import Tuning
 from shardlane.consumer.errors import ConsumerError
+from shardlane.consumer.forks import default_signals_in_children
 from shardlane.consumer.kinesis import Boto3Kinesis, KinesisPort
 from shardlane.consumer.leases import LeaseStore, MemoryLeaseStore
 from shardlane.consumer.plan import ONE_LOOP, WorkerPlan, by_key
@@ -17,13 +18,16 @@ from shardlane.consumer.position import Position
 from shardlane.consumer.run import Run, Settings
 from shardlane.consumer.shard_sync import StreamRecreated
 from shardlane.consumer.source import Source
-from shardlane.consumer.stats import RunResult, Stats, StatsSink
+from shardlane.consumer.stats import Health, RunResult, Stats, StatsSink
 from shardlane.consumer.threads import loop_caller
+from shardlane.consumer.watchdog import SLOW_CALL_S
 from shardlane.consumer.worker_pools import BatchHandler, Handler
+from shardlane.errors import HandlerTimeout, SettingsError
 from shardlane.order_key import KeyFunction
 from shardlane.parking.redrive import Redriven
 from shardlane.parking.stores import key_hash
-from shardlane.policy import FailurePolicy, OnFailure, Policies
+from shardlane.policy import OnFailure
+from shardlane.rules import check_key_function, policies_of
 from shardlane.validation import check_callable, check_integer, check_number, invalid
 
 _log = logging.getLogger(__name__)
@@ -48,6 +52,9 @@ class Subscription:
         error_messages: Set to False to omit exception messages from logs and parked records.
         filter_by_hash_range: Set to True to discard aggregated user records whose hash key belongs
             to another shard, as the KCL does. This loses records unless every producer is the KPL.
+        handler_timeout_s: The time limit of one handler call, which requires a lease table. A call
+            that exceeds it is not interrupted: ``run`` releases the shards and raises
+            ``HandlerTimeout``, and the process should then exit. By default there is no limit.
         kinesis: The Kinesis client, which the caller closes. The default uses boto3's settings.
         report_to: Receives the statistics every minute and at the end of a run.
         tuning: Lease timings and memory limits.
@@ -73,6 +80,7 @@ class Subscription:
         key: KeyFunction | None = None,
         error_messages: bool = True,
         filter_by_hash_range: bool = False,
+        handler_timeout_s: float | None = None,
         kinesis: KinesisPort | None = None,
         report_to: StatsSink | None = None,
         tuning: Tuning | None = None,
@@ -95,14 +103,14 @@ class Subscription:
         self.source = source if source is not None else Source.polling()
         self.leases = leases if leases is not None else MemoryLeaseStore()
         self.start = start if start is not None else Position.latest()
-        self.policies = Policies(
-            on_failure if on_failure is not None else FailurePolicy.stop(),
-            error_messages=error_messages,
-        )
+        self.policies = policies_of(on_failure, error_messages)
         self.tuning = tuning if tuning is not None else Tuning()
         self.report_to = report_to
-        self._key = None if key is None else check_callable("key", key)
+        check_key_function(key)
+        self._key = key
         self._filter_by_hash_range = filter_by_hash_range
+        self._handler_timeout_s = _checked_timeout(handler_timeout_s, self.leases)
+        self._timeout: HandlerTimeout | None = None
         self._kinesis = kinesis
         self._run: Run | None = None
         self._stop: asyncio.Event | None = None
@@ -114,6 +122,9 @@ class Subscription:
     async def run(self, handler: Handler, plan: WorkerPlan = ONE_LOOP) -> RunResult:
         """Call ``handler(record)`` for every record until ``stop`` is called.
 
+        Cancelling the task cancels async handlers, checkpoints the finished records, and releases
+        the shards that have no running call.
+
         Args:
             handler: A synchronous function, which runs in worker threads, or an async function,
                 which runs on the event loop. Both see the caller's context variables.
@@ -124,6 +135,7 @@ class Subscription:
             ConsumerError: The subscription is already running, or a permanent error occurred, such
                 as a missing stream or denied access.
             ParkingError: The parking table is missing, or access to it is denied.
+            HandlerTimeout: A call exceeded ``handler_timeout_s`` and may still be running.
         """
         if not isinstance(plan, WorkerPlan):
             raise invalid("plan", "workers(count) or workers(count, by_key)", plan)
@@ -134,20 +146,32 @@ class Subscription:
         return await self._runs(plan, handler)
 
     async def run_batches(
-        self, handler: BatchHandler, *, size: int = 100, wait_ms: float = 50
+        self,
+        handler: BatchHandler,
+        *,
+        size: int = 100,
+        wait_ms: float = 50,
+        unique_keys: bool = False,
     ) -> RunResult:
         """Call ``handler(records)`` with one batch at a time until ``stop`` is called.
 
-        A batch that fails is split until the failing record is found. Errors are those of ``run``.
+        A batch that fails is split until the failing record is found, except during an
+        outage. The handler can name failed records with ``PartialFailure`` instead.
+        Errors are those of ``run``.
 
         Args:
             handler: A synchronous or async function that takes a list of records in arrival order.
             size: The maximum number of records in a batch, from 1 to 10,000.
             wait_ms: How long a batch waits for more records after its first one.
+            unique_keys: Set to True to pass at most one record of each key in a call. This keeps
+                the order in a sink that can accept part of a call.
         """
         check_integer("size", size, 1, MAX_BATCH_SIZE)
         check_number("wait_ms", wait_ms, allow_infinity=True)
-        return await self._runs(WorkerPlan(size, batches=True, wait_s=wait_ms / 1000), handler)
+        if not isinstance(unique_keys, bool):
+            raise invalid("unique_keys", "True or False", unique_keys)
+        plan = WorkerPlan(size, batches=True, wait_s=wait_ms / 1000, unique_keys=unique_keys)
+        return await self._runs(plan, handler)
 
     def stop(self) -> None:
         """Stop reading, finish the records that have started, and release the leases.
@@ -170,7 +194,11 @@ class Subscription:
         return await self._running("seek").seek(position)
 
     async def redrive(
-        self, keys: Collection[str] | None = None, *, timeout_s: float | None = None
+        self,
+        keys: Collection[str] | None = None,
+        *,
+        timeout_s: float | None = None,
+        stream: str | None = None,
     ) -> dict[str, Redriven]:
         """Retry parked records now. Keys that are due are also retried automatically.
 
@@ -178,6 +206,8 @@ class Subscription:
             keys: The order keys to retry. The default is all keys that are due.
             timeout_s: The time limit of one handler call. An async handler is cancelled then, and
                 its record stays parked. A synchronous handler sees ``record.lease_lost``.
+            stream: The name of another stream that nothing reads any more. Its parked records are
+                passed to this handler instead, and ``keys`` defaults to all keys.
 
         Returns:
             The result for each key, indexed by ``shardlane.parking.stores.key_hash(key)``.
@@ -190,20 +220,38 @@ class Subscription:
             raise invalid("keys", "a list of keys", keys)
         if timeout_s is not None:
             check_number("timeout_s", timeout_s, exclusive=True)
+        if stream is not None and not (isinstance(stream, str) and stream and "/" not in stream):
+            raise invalid("stream", "the name of a stream", stream)
         parking = self._running("redrive").parking
         if parking is None:
             raise ConsumerError("there is nothing to redrive: on_failure does not park")
         hashes = None if keys is None else [*map(key_hash, keys)]
-        return await parking.redriver.redrive(hashes, timeout_s=timeout_s)
+        return await parking.redriver.redrive(hashes, timeout_s=timeout_s, stream=stream)
 
     def stats(self) -> Stats:
         """Return the current statistics. Raises ``ConsumerError`` unless it is running."""
         return self._running("stats").stats()
 
+    def health(self) -> Health:
+        """Return whether the process can keep running. Any thread may call this at any time.
+
+        The check fails only for what a restart can fix: the subscription is not running, a handler
+        has timed out, or the event loop is blocked. It passes while a dependency is unavailable.
+        """
+        run = self._run
+        if (timeout := self._timeout or (run and run.watchdog.error)) is not None:
+            return Health(False, str(timeout))
+        if run is None:
+            return Health(False, "the subscription is not running")
+        blocked_s = run.watchdog.loop_blocked_s
+        if blocked_s > SLOW_CALL_S + (self._handler_timeout_s or 0):
+            return Health(False, f"the event loop has been blocked for {blocked_s:.0f} s")
+        return Health(True, "ok")
+
     def _running(self, method: str) -> Run:
-        if self._run is None:
+        if (run := self._run) is None:
             raise ConsumerError(f"{method}() requires a running subscription: call run first")
-        return self._run
+        return run
 
     async def _runs(self, plan: WorkerPlan, handler: Call) -> RunResult:
         check_callable("handler", handler)
@@ -217,6 +265,7 @@ class Subscription:
             policies=self.policies,
             key=self._key,
             filter_by_hash_range=self._filter_by_hash_range,
+            handler_timeout_s=self._handler_timeout_s,
             report_to=self.report_to,
             tuning=self.tuning,
         )
@@ -234,16 +283,32 @@ class Subscription:
             )
         try:
             while True:
-                self._run = Run(settings, kinesis, plan, handler)
                 try:
-                    return await self._run.run(self._stop)
+                    with default_signals_in_children():
+                        self._run = Run(settings, kinesis, plan, handler)
+                        return await self._run.run(self._stop)
                 except StreamRecreated as recreated:
                     _log.error("%s; starting on the new stream", recreated)
+        except HandlerTimeout as timeout:
+            self._timeout = timeout
+            raise
         finally:
             self._stop = self._run = None
             self._stop_from_anywhere = _do_nothing
             if self._kinesis is None:
                 await kinesis.close()
+
+
+def _checked_timeout(timeout_s: float | None, leases: LeaseStore) -> float | None:
+    if timeout_s is None:
+        return None
+    check_number("handler_timeout_s", timeout_s, exclusive=True)
+    if not leases.is_shared:
+        raise SettingsError(
+            "handler_timeout_s requires a lease table, such as leases=DynamoDBLeaseStore(table): "
+            "a timeout ends the process, and checkpoints in memory would be lost"
+        )
+    return timeout_s
 
 
 def _do_nothing() -> None:

@@ -1,0 +1,86 @@
+"""Serves ``/health`` and ``/metrics`` for ``shardlane consume``.
+
+The server has its own threads, so it also responds while a handler blocks the event loop.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any
+
+from shardlane.consumer import Subscription
+from shardlane.consumer.prometheus import CONTENT_TYPE, prometheus_metrics
+from shardlane.errors import SettingsError
+
+_TEXT = "text/plain; charset=utf-8"
+
+
+@contextmanager
+def status_server(subscription: Subscription, host: str, port: int) -> Iterator[int]:
+    """Serve until the block ends. Yields the port, which the system chooses if ``port`` is 0."""
+    try:
+        server = _Server(subscription, host, port)
+    except (OSError, TypeError) as error:  # A TypeError reports a host that cannot be encoded.
+        message = f"cannot listen on --status-host {host!r}, --status-port {port}: {error}"
+        raise SettingsError(message) from error
+    with server:
+        threading.Thread(target=server.serve_forever, name="shardlane-status", daemon=True).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+class _Server(ThreadingTCPServer):
+    """Unlike ``HTTPServer``, this makes no reverse DNS lookup when it starts."""
+
+    allow_reuse_address = daemon_threads = True
+
+    def __init__(self, subscription: Subscription, host: str, port: int) -> None:
+        self.subscription = subscription
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        super().__init__((host, port), _Handler)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = 10
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # A probe may disconnect at any time.
+            super().handle()
+
+    def do_GET(self) -> None:
+        status, content_type, text = self._response()
+        body = text.encode(errors="replace")
+        self.send_response(status)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, *args: Any, **kwargs: Any) -> None:
+        """Probes are too frequent to log."""
+
+    def _response(self) -> tuple[HTTPStatus, str, str]:
+        subscription, path = self.server.subscription, self.path.partition("?")[0]
+        if path == "/health":
+            health = subscription.health()
+            status = HTTPStatus.OK if health.ok else HTTPStatus.SERVICE_UNAVAILABLE
+            return status, _TEXT, f"{health.reason}\n"
+        if path != "/metrics":
+            return HTTPStatus.NOT_FOUND, _TEXT, "The available paths are /health and /metrics\n"
+        try:
+            return HTTPStatus.OK, CONTENT_TYPE, prometheus_metrics(subscription)
+        except SettingsError as error:
+            return HTTPStatus.NOT_IMPLEMENTED, _TEXT, f"{error}\n"
