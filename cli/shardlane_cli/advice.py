@@ -117,6 +117,13 @@ def _unblock(facts: Facts) -> Iterator[Advice]:
         which = ("" if failing else "--count 5 ") + f"--sequence {record.sequence_number}"
         command = f"shardlane peek --stream {stream} {which}"
         yield Advice("Inspect the record (add --payload to see its data)", command)
+    if any(
+        each.failing and each.failing.reason.startswith("HandlerTimeout") for each in facts.held
+    ):
+        yield Advice(
+            "Search the log for HandlerTimeout to see where the handler hangs. Give its clients "
+            "timeouts that are shorter than the function's."
+        )
     yield Advice("Fix the handler and deploy it. The next retry uses the new code.")
     if mapping.is_endless:
         sentence = "Alternatively, limit the retries so that Lambda discards the batch"
@@ -134,7 +141,13 @@ def _unblock(facts: Facts) -> Iterator[Advice]:
             "KeyedBatchProcessor in the function."
         )
     if any(each.failing for each in facts.held):
-        yield Advice("To keep one record from blocking its shard, use FailurePolicy.park.")
+        variables = (facts.function.get("Environment") or {}).get("Variables") or {}
+        yield Advice(
+            "The function parks bad records, and a hung one after repeated timeouts. If the shard "
+            "stays blocked, check for an outage of a dependency or of the parking table."
+            if variables.get("FAILURE_POLICY") == "park"
+            else "To keep one record from blocking its shard, use FailurePolicy.park."
+        )
 
 
 def _speed_up(facts: Facts) -> Iterator[Advice]:

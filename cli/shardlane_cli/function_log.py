@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 FILTER_PATTERN = (
     '?"records failed" ?"was started" ?"[ERROR]" ?"Task timed out" '
-    '?"Status: error" ?"errorType" ?"timeout"'
+    '?"Status: error" ?"errorType" ?"timeout" ?"about to time out"'
 )
 """For ``FilterLogEvents``: any of these. What comes back is read strictly, so that a service that
 does not filter costs time and nothing else."""
@@ -22,6 +22,11 @@ LOGGED_MS = 15_000
 _FAILED = re.compile(
     r"\d+ of \d+ records failed[^;]*; the first: (?P<sequence_number>\d{20,}) (?P<reason>[^;\r\n]*)"
 )
+_HUNG = re.compile(
+    r"about to time out; the oldest running call: (?P<sequence_number>\d{20,}) (?P<reason>[^\r\n]*)"
+)
+_PARKED = re.compile(r"records failed, \d+ parked")
+_TIMED_OUT = re.compile(r"(\d{20,}) HandlerTimeout")
 _NOT_STARTED = re.compile(r"none of \d+ records was started: (?P<reason>[^\r\n]+)")
 _ERROR = re.compile(r"^\[ERROR\]\s+(?:\S+Z\s+\S+\s+)?(?P<kind>[A-Za-z_][\w.]*)")
 _REPORT = re.compile(
@@ -74,6 +79,8 @@ def logged(lines: Iterable[Line]) -> Logged:
     for index, (at_ms, text) in enumerate(sorted(lines)):
         fields = _json(text)
         message = str(fields.get("message", "")) if fields else text
+        for number in _settled_timeouts(fields, message):
+            failing.pop(number, None)
         if seen := _failing(at_ms, fields, message):
             failing[seen.sequence_number] = _added(failing.get(seen.sequence_number), seen)
         elif found := _NOT_STARTED.search(message):
@@ -105,6 +112,15 @@ def _error_kind(text: str, fields: dict[str, Any]) -> str | None:
     return str(kind or status) if kind or status in ("error", "failure") else None
 
 
+def _settled_timeouts(fields: dict[str, Any], message: str) -> list[str]:
+    """Returns the hung records that the policy has now settled. Their earlier timeouts were the
+    normal way to that decision, and no longer indicate a blocked shard."""
+    numbers = _TIMED_OUT.findall(message)
+    if isinstance(ours := fields.get("shardlane"), dict):
+        return [each for each in numbers if each != ours.get("first_unsettled")]
+    return numbers if _PARKED.search(message) else []
+
+
 def _failing(at_ms: int, fields: dict[str, Any], message: str) -> Failing | None:
     """Failures that were parked or dropped hold up no shard: the line names no first unsettled."""
     ours = fields.get("shardlane")
@@ -113,7 +129,7 @@ def _failing(at_ms: int, fields: dict[str, Any], message: str) -> Failing | None
         failures = [each for each in ours.get("failures") or () if number is not None]
         named = next((each for each in failures if each.get("sequence_number") == number), None)
     else:
-        found = _FAILED.search(message)
+        found = _FAILED.search(message) or _HUNG.search(message)
         named = found.groupdict() if found else None
     if named is None:
         return None
