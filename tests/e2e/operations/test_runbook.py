@@ -1,0 +1,24 @@
+"""The runbook for many parked keys, in a small incident."""
+
+import pytest
+
+from tests.e2e.operations.runbook import STREAM_AND_TABLE, VARIABLES, rehearse, up, write_handler
+from tests.lab.aws.synthesized_app import SynthesizedApp, attribute, function, mapping, ref
+
+
+@pytest.mark.slow("it starts a local stack")
+def test_the_runbook_corrects_skips_and_redrives_three_causes(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    resources = STREAM_AND_TABLE | {
+        "Billing": function("billing", Environment={"Variables": VARIABLES}, Timeout=30),
+        "Mapping": mapping(
+            attribute("Stream"),
+            ref("Billing"),
+            StartingPosition="TRIM_HORIZON",
+            FunctionResponseTypes=["ReportBatchItemFailures"],
+        ),
+    }
+    SynthesizedApp(tmp_path).stack("Billing", resources, assets=("code",))
+    write_handler(tmp_path / "asset.code/app.py")
+    with up(monkeypatch, "--assembly", str(tmp_path)) as services:
+        rehearse(services, capsys, parked_keys=9)
