@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import io
+import os
 import subprocess
 import sys
 import tempfile
@@ -19,6 +20,8 @@ import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
+
+from bench.table_stub import empty_table
 
 ROOT = Path(__file__).parents[1]
 LAYER = ROOT / "layers" / "shardlane" / "python"
@@ -59,6 +62,14 @@ def lambda_handler(event, context):
     return process_partial_response(
         event=event, record_handler=record_handler, processor=processor, context=context
     )
+"""
+WITH_TABLE = """
+import os
+os.environ.update(PARKING_TABLE="parking", PARKING_CONSUMER="bench")
+"""
+WITH_BOTO3 = """
+import boto3
+dynamodb = boto3.client("dynamodb")
 """
 _CHILD = """
 import sys, time
@@ -113,13 +124,22 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cold_import", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
-    ours_s, theirs_s = medians_s([OURS, POWERTOOLS], given.rounds)
+    sources = [OURS, POWERTOOLS, WITH_TABLE + OURS]
+    sources += [WITH_BOTO3 + WITH_TABLE + OURS, WITH_BOTO3 + POWERTOOLS]
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    with empty_table() as variables:
+        os.environ.update(variables)
+        ours_s, theirs_s, table_s, *both_boto3_s = medians_s(sources, given.rounds)
     met = ours_s <= MOST_RATIO * theirs_s
     print(
         f"import of the handler module: ours {ours_s * 1000:.1f} ms, Powertools' "
         f"{theirs_s * 1000:.1f} ms, ratio {ours_s / theirs_s:.3f}, at most {MOST_RATIO}: "
         f"{'met' if met else 'MISSED'}"
     )
+    rows = {"with a table": [table_s, theirs_s], "with a table, both using boto3": both_boto3_s}
+    for name, (own_s, peer_s) in rows.items():
+        times = f"ours {own_s * 1000:.1f} ms, Powertools' {peer_s * 1000:.1f} ms"
+        print(f"{name}: {times}, ratio {own_s / peer_s:.3f}")
     zipped, size = layer_bytes()
     print(f"the layer: {zipped:,} bytes zipped, {size:,} bytes unpacked")
     return 0 if met else 1

@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import base64
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -26,6 +27,7 @@ from aws_lambda_powertools.utilities.batch import (
 )
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
+from bench.table_stub import empty_table
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane.telemetry import BatchMetrics
@@ -95,7 +97,11 @@ def _entry(number: int, key: str) -> dict[str, Any]:
 
 
 def decoding(
-    *, parks: bool = False, entrypoint: bool = False, same_handler: bool = False
+    *,
+    parks: bool = False,
+    entrypoint: bool = False,
+    same_handler: bool = False,
+    table: str | None = None,
 ) -> tuple[Invocation, Invocation]:
     """Both processors, each with the handler from its own documentation unless ``same_handler``."""
 
@@ -107,7 +113,9 @@ def decoding(
 
     processor = KeyedBatchProcessor()
     if parks:
-        lot = ParkingLot(consumer="bench", store=MemoryParkingStore())
+        lot = ParkingLot(
+            consumer="bench", table=table, store=None if table else MemoryParkingStore()
+        )
         processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
         processor.metrics = BatchMetrics(lot.consumer, write=lambda line: None)
     ours = _invocation(processor, handle_powertools if same_handler else handle)
@@ -147,20 +155,21 @@ def compare(
     rounds: int,
     calls: int,
     most_ratio: float | None,
+    now_s: Callable[[], float] = time.perf_counter,
 ) -> Result:
     """``calls`` of one, then as many of the other, ``rounds`` times."""
     best = [float("inf"), float("inf")]
     for _ in range(rounds):
         for which, invoke in enumerate(pair):
-            best[which] = min(best[which], _seconds(invoke, event, calls))
+            best[which] = min(best[which], _seconds(invoke, event, calls, now_s))
     return Result(name, best[0], best[1], len(event["Records"]), most_ratio)
 
 
-def _seconds(invoke: Invocation, event: Event, calls: int) -> float:
-    began_s = time.perf_counter()
+def _seconds(invoke: Invocation, event: Event, calls: int, now_s: Callable[[], float]) -> float:
+    began_s = now_s()
     for _ in range(calls):
         invoke(event, CONTEXT)
-    return (time.perf_counter() - began_s) / calls
+    return (now_s() - began_s) / calls
 
 
 def measured(rounds: int) -> Sequence[Result]:
@@ -205,12 +214,28 @@ def measured(rounds: int) -> Sequence[Result]:
     ]
 
 
+def with_real_client(records: int, rounds: int, calls: int) -> Result:
+    """Compare CPU time, which excludes the wait for the table but includes every thread."""
+    pair = decoding(parks=True, entrypoint=True, table="parking")
+    name, event = f"{records:,} records, park, entrypoint, boto3 (CPU time)", event_of(records, 50)
+    return compare(
+        name, pair, event, rounds=rounds, calls=calls, most_ratio=None, now_s=time.process_time
+    )
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.processor", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
     print(f"{'':52} {'shardlane':>9} {'Powertools':>9}")
-    results = measured(given.rounds)
+    with empty_table() as variables:
+        # With this variable, the processor watches for timeouts as it does in Lambda.
+        os.environ.update(variables, AWS_LAMBDA_RUNTIME_API="127.0.0.1:9")
+        results = [
+            *measured(given.rounds),
+            with_real_client(100, given.rounds, calls=20),
+            with_real_client(10_000, given.rounds, calls=1),
+        ]
     for result in results:
         print(result)
     return 0 if all(result.met for result in results) else 1
