@@ -40,6 +40,12 @@ def parkable(channel: Channel, deliveries: Sequence[Delivery]) -> list[Delivery]
     return list(takewhile(lambda each: each.key_error is None or each not in behind, together))
 
 
+def follows_own_name(client: LotClient, delivery: Delivery) -> bool:
+    """Return whether the record is certain to be parked under its order key, without a wait."""
+    former = names(delivery)[:-1]
+    return delivery.key_error is None and all(client.keys.status(each) is False for each in former)
+
+
 def max_call_size(batch: Sequence[Delivery]) -> int:
     """Only a lane's first record in a call is checked, so the others must have the same names."""
     lanes: dict[str, Names] = {}
