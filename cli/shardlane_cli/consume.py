@@ -99,7 +99,7 @@ def _add_reading_arguments(parser: argparse.ArgumentParser) -> None:
         "--source",
         default="polling",
         metavar="polling|efo:NAME",
-        help="poll with GetRecords, or use enhanced fan-out as the consumer NAME",
+        help="poll with GetRecords, or use enhanced fan-out as the consumer with this name or ARN",
     )
     add("--interval", type=float, default=0.2, metavar="SECONDS", help="polling interval per shard")
     add(

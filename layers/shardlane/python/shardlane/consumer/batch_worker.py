@@ -129,6 +129,8 @@ class BatchWorker(TaskWorkers):
     # --- making the calls of a batch --------------------------------------------------------
 
     async def _handle(self, deliveries: list[Delivery]) -> None:
+        if self._plan.unique_keys:  # A parked key's records must still share a transaction.
+            deliveries = await self._failures.screen(deliveries)
         batch = _Batch(deque(_calls_of(deliveries, unique_keys=self._plan.unique_keys)))
         while batch.calls:
             call = batch.calls.popleft()

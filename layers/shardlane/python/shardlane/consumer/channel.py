@@ -16,7 +16,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 
 from shardlane.consumer.admission import Admission, AssignKeys
@@ -29,6 +29,7 @@ from shardlane.consumer.progress import Delivery, ServiceRecord, ShardProgress
 
 __all__ = ["Channel", "HeldRecord"]  # Handlers import HeldRecord from here for annotations.
 
+_LOOKAHEAD = 100
 _REFILL_INTERVAL_S = 0.001
 """Admitting many records at once is cheaper, so very fast handlers empty the lanes first."""
 
@@ -253,6 +254,23 @@ class Channel:
                         break
                     found.append(each)
             return found
+
+    def beside(self, first: Delivery, batch: Sequence[Delivery]) -> list[Delivery]:
+        """Return the next records of other keys in the shard that wait for the caller's lane.
+
+        They begin with the oldest unsettled record of each key. ``batch`` contains ``first``.
+        """
+        with self._lock:
+            lanes, end = self._lanes, batch.index(first) + 1
+            excluded = {None, *(each.key for each in batch[:end])}
+            waiting = batch[end : end + _LOOKAHEAD] or lanes.queued_behind(first, _LOOKAHEAD)
+            return [
+                each
+                for each in takewhile(lambda each: each.key_error is None, waiting)
+                if each.shard is first.shard
+                and each.key not in excluded
+                and each.key not in lanes.aside
+            ]
 
     def upcoming(self) -> list[Delivery]:
         """Return the admitted records that have not started."""

@@ -17,6 +17,7 @@ from shardlane.consumer.crashes import CRASHES, CrashDetector
 from shardlane.consumer.failure_log import FailureLog
 from shardlane.consumer.held_record import snapshot
 from shardlane.consumer.lot_client import LotClient
+from shardlane.consumer.park_ahead import parking_ahead
 from shardlane.consumer.progress import MAX_DRAIN_POSTPONEMENTS, Delivery, ShardProgress
 from shardlane.consumer.redrive import Redriver
 from shardlane.consumer.stats import Counters
@@ -222,7 +223,9 @@ class Failures:
                 if await self._parking.redriver.may_delete_replayed(key):
                     self.postpone(delivery, _HOLD_WAIT_MS)
                     return False
-                await self._park_behind(client, key, delivery, batch)
+                upcoming = self._channel.beside(delivery, batch)
+                async with parking_ahead(upcoming, self._parking.redriver, self._settlement.start):
+                    await self._park_behind(client, key, delivery, batch)
         except ParkingError as error:
             self._on_table_error(delivery, error)
             return False

@@ -157,6 +157,10 @@ class Lanes:
     def queued(self) -> list[Delivery]:
         return [each for lane in self._lanes for each in lane.queue]
 
+    def queued_behind(self, running: Delivery, limit: int) -> list[Delivery]:
+        """Return queued records that cannot start while this one occupies their lane."""
+        return list(islice(self._lanes[running.lane].queue, limit)) if self._width == 1 else []
+
     def shares(self) -> Counter[ShardProgress]:
         return Counter(each.shard for each in self.queued())
 

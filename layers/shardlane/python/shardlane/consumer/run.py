@@ -21,6 +21,7 @@ from shardlane.consumer.channel import Channel
 from shardlane.consumer.config import Tuning
 from shardlane.consumer.control_plane import PatientCaller, identified
 from shardlane.consumer.failures import Failures, Parking
+from shardlane.consumer.gate import gate_of_loop
 from shardlane.consumer.kinesis import KinesisPort
 from shardlane.consumer.leases import HeldLease, LeaseStore
 from shardlane.consumer.leases.coordinator import LeaseCoordinator
@@ -235,6 +236,8 @@ class Run:
         self._sync = ShardSync(
             stream=stream, start=settings.start, caller=caller, table=table, timings=timings
         )
+        if self.parking is not None:
+            self.parking.client.transactions.access = self._sync.access
 
         def consumer_of(held: HeldLease) -> ShardConsumer:
             self._taken_s[held.lease.shard_id] = self._clock_s()
@@ -275,6 +278,8 @@ class Run:
             asyncio.create_task(coordinator.failed()),
             workers_failing,
         ]
+        if self._environment.has_threads:
+            work.append(asyncio.create_task(gate_of_loop().protect(coordinator)))
         if self.parking is not None:
             work.append(asyncio.create_task(self.parking.redriver.run_on_schedule()))
         if self.failures.timeouts is not None:

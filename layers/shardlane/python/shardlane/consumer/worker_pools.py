@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from shardlane.calls import Call, attempt, attempt_async, current_trace
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.failures import Failures
+from shardlane.consumer.gate import gate_of_loop
 from shardlane.consumer.held_record import HeldRecord
 from shardlane.consumer.plan import ONE_LOOP, WorkerPlan, by_key, workers
 from shardlane.consumer.progress import ShardProgress
@@ -69,6 +70,7 @@ class ThreadWorkers:
         self._failure: asyncio.Future[None] = self._loop.create_future()
         self._continue_trace = current_trace()
         self._turnstile = Turnstile()
+        self._gate = gate_of_loop()
         self.slots = [Slot() for _ in range(count)]
         self._threads = [
             threading.Thread(
@@ -109,7 +111,13 @@ class ThreadWorkers:
         channel, call, failures = self._channel, self._call, self._failures
         wakeups, done = SimpleQueue[None](), None
         wake, turnstile = partial(wakeups.put, None), self._turnstile
+        gate, clock_s = self._gate, self._gate.clock_s
         while True:
+            if clock_s() >= gate.threads_until_s:
+                if done is not None:
+                    channel.settle(done, handled=True)
+                    done = None
+                gate.wait()
             if not turnstile.try_enter():
                 turnstile.enter()
             try:
@@ -159,7 +167,8 @@ class TaskWorkers:
         self._slice_ends_s = 0.0
 
     def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._work(slot)) for slot in self.slots]
+        gated = gate_of_loop().gated
+        self._tasks = [asyncio.create_task(gated(self._work(slot))) for slot in self.slots]
 
     async def failed(self) -> None:
         done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
