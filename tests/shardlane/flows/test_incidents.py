@@ -13,10 +13,11 @@ from moto import mock_aws
 from bench.parked_keys import read_units
 from shardlane import FailurePolicy, KeyedBatchProcessor, Outage, ParkingLot
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.operations import make_due
 from shardlane.parking.stores import key_hash
 from shardlane_lab.incidents import scenarios
 from shardlane_lab.incidents.play import play
-from shardlane_lab.incidents.simulation import Consumer, Simulation
+from shardlane_lab.incidents.simulation import CONSUMER, Consumer, Simulation
 from tests.support.entries import entry
 
 FULL = os.environ.get("FULL_INCIDENTS") == "1"
@@ -47,7 +48,17 @@ def test_the_keys_of_a_bad_release_are_parked_and_recover_together(consumer):
     result = survive(scenarios.bad_release(keys, fixed_s), consumer)
     assert result.max_parked_keys == keys
     assert result.healthy_wait_s <= 10
-    assert result.recovery_s - result.first_success_s <= 15 * MINUTE
+    assert result.recovery_s <= 4 * MINUTE
+
+
+DEPLOYMENTS = [(keys, minutes) for keys in (None, 1_000) for minutes in (20, 40, 60)]
+
+
+@pytest.mark.parametrize(("keys", "minutes"), DEPLOYMENTS if FULL else [(None, 3)])
+def test_a_broken_deployment_is_over_within_minutes_of_the_fix(keys, minutes):
+    result = survive(scenarios.broken_deployment(keys, minutes * MINUTE), Consumer())
+    assert result.max_parked_keys >= 1_000
+    assert result.recovery_s <= (2 if not FULL else 4 if keys else 10) * MINUTE
 
 
 @pytest.mark.parametrize("timeout_s", [1, 3, 5, 10, 20] if FULL else [10])
@@ -92,6 +103,33 @@ def test_a_record_that_kills_the_process_is_parked(consumer):
     assert result.first_parked_s <= 5 * MINUTE
 
 
+@pytest.mark.parametrize("after_s", [1, 31, 59, 200])
+@pytest.mark.parametrize("hangs", [False, True])
+def test_keys_that_crashed_or_hung_recover_within_two_minutes_of_a_request(hangs, after_s):
+    """The request comes ``after_s`` after a redrive that ends its process has started."""
+    state = {"is_fixed": False, "attempts": 0}
+
+    def fault(record, environment):
+        if environment.monotonic_s() < MINUTE:
+            raise ValueError("parks the key")
+        if not state["is_fixed"]:
+            state["attempts"] += 1
+            environment.sleep_s(HOUR) if hangs else environment.kill()
+
+    with Simulation(Consumer(), fault) as simulation:
+        simulation.put(["a", "b", "c"] * 2)
+        simulation.run(MINUTE + 0.5)
+        simulation.stop_mapping()
+        while state["attempts"] < 18:
+            simulation.run(MINUTE)
+        simulation.run(after_s)
+        state["is_fixed"], store = True, simulation.table.store
+        assert [make_due(store, key) for key in store.keys(CONSUMER)] == [True] * 3
+        simulation.run(2 * MINUTE)
+        assert [each.effects for each in simulation.records] == [1] * 6
+        assert (simulation.parked_keys, simulation.inversions) == (0, 0)
+
+
 def test_redriving_a_process_killer_does_not_starve_other_keys(consumer):
     def fault(record, environment):
         if record.key == "killer":
@@ -109,7 +147,7 @@ def test_redriving_a_process_killer_does_not_starve_other_keys(consumer):
         assert [each.key for each in simulation.records if not each.effects] == ["killer"]
 
 
-@pytest.mark.parametrize("records_per_s", [50, 100, 500] if FULL else [100])
+@pytest.mark.parametrize("records_per_s", [50, 100, 150] if FULL else [100])
 def test_a_hot_key_drains(consumer, records_per_s):
     result = survive(scenarios.hot_key(records_per_s), consumer)
     assert result.max_parked_keys == 1

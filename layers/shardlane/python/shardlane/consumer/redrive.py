@@ -31,6 +31,9 @@ BUDGET_S = 50.0
 """The time that one scheduled run divides between the keys that are due."""
 HOLD_S = 300.0
 """How long other processes must leave a key alone. It exceeds the duration of a handler call."""
+SUSPECT_HOLD_S = 30.0
+"""Applies to a key that will probably end the process, so that it is soon free after a fix."""
+_EXTEND_S = 10.0
 _MAX_PAUSE_S = 10.0
 
 _Results = dict[int, Exception | None]
@@ -129,6 +132,7 @@ class Redriver:
                 clock=client.clock,
                 draw=client.draw,
                 hold_ms=1000 * self._hold_s,
+                suspect_hold_ms=1000 * SUSPECT_HOLD_S,
                 keys=hashes,
                 budget_s=budget_s,
                 should_continue=lambda: not self._stopping,
@@ -193,15 +197,34 @@ class Redriver:
                 for indexes in self._groups(records, page):
                     if indexes[0] and not run.may_start():
                         return
-                    outcomes = await self._handle([records[index] for index in indexes])
+                    outcomes = await self._handle(run, [records[index] for index in indexes])
                     results.update(zip(indexes, outcomes, strict=False))
                     if sum(each is None for each in outcomes) < len(indexes):
                         break
 
-        await asyncio.gather(*(work() for _ in pages[: self.plan.count]))
+        extending = asyncio.create_task(self._extend_holds(run))
+        try:
+            await asyncio.gather(*(work() for _ in pages[: self.plan.count]))
+        finally:
+            extending.cancel()
         if self._closed:
             raise ConsumerError("the subscription ended before the redrive finished")
         return results
+
+    async def _extend_holds(self, run: Redrive) -> None:
+        """Keep the keys of a slow claim. Runs until it is cancelled."""
+        # A key filter comes with a handler timeout, whose watchdog keeps holds even after a stop.
+        hold_ms = 1000 * self._hold_s if self.key_filter is None else run.claim_hold_ms
+        last_start_s = self._loop.time() + self._hold_s / 2
+        while True:
+            await asyncio.sleep(_EXTEND_S)
+            deadline_s = min(last_start_s, self._loop.time() + hold_ms / 2_000)
+            try:
+                if await self.client.call(run.extend_holds, hold_ms):
+                    for shard in self._errors:
+                        self.channel.set_deadline(shard, max(shard.deadline_s, deadline_s))
+            except ParkingError as error:
+                _log.warning("Cannot extend the holds of a running redrive: %s", error)
 
     def _groups(self, records: Sequence[Record], page: list[int]) -> Iterator[list[int]]:
         """Split one key's records into the groups that enter the channel together."""
@@ -210,13 +233,13 @@ class Redriver:
             indexes = list(of_shard)
             yield from (indexes[at : at + size] for at in range(0, len(indexes), size))
 
-    async def _handle(self, records: Sequence[Record]) -> list[Exception | None]:
+    async def _handle(self, run: Redrive, records: Sequence[Record]) -> list[Exception | None]:
         """Return the records' outcomes, up to the first one that failed or did not start."""
         began_s, changed = self._loop.time(), Signal()
         shard = ShardProgress(
             stream=records[0].stream,
             shard_id=records[0].shard_id,
-            deadline_s=began_s + self._hold_s / 2,
+            deadline_s=began_s + run.claim_hold_ms / 2_000,
             notify=loop_caller(self._loop)(changed.set),
             is_redrive=True,
         )

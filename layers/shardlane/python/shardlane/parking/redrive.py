@@ -20,7 +20,7 @@ from shardlane.parking.events import redrive_event as redrive_event
 from shardlane.parking.hold import End as End
 from shardlane.parking.hold import Hold
 from shardlane.parking.hold import Redriven as Redriven
-from shardlane.parking.keys import ParkedKey
+from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.lot import ParkingLot
 from shardlane.parking.records import Parked
 from shardlane.parking.redrive_claims import Claims
@@ -88,6 +88,8 @@ class Redrive:
     """Keys that it rejects are not tried and keep their schedule."""
     timeout_s: float = math.inf
     """The time until the process is ended."""
+    suspect_hold_ms: float = math.inf
+    """A shorter hold for keys that crashed or hung, if the caller uses ``extend_holds``."""
 
     def __post_init__(self) -> None:
         self._lot = RedriveLot(self.lot, clock=self.clock, until_s=self.until_s, draw=self.draw)
@@ -98,6 +100,7 @@ class Redrive:
             self.hold_ms,
             self.should_continue,
             self.timeout_s,
+            self.suspect_hold_ms,
         )
         self._report = RunReport(self.logger, self.publish)
         self._held = HeldKeys(
@@ -153,6 +156,22 @@ class Redrive:
     def may_start(self) -> bool:
         """Return whether another record of the claim may start. Any thread may call this."""
         return self._timer.may_start()
+
+    @property
+    def claim_hold_ms(self) -> float:
+        """The duration for which the keys of the claim were held."""
+        claimed = self._claims.current
+        return self._timer.hold_ms(is_suspect=any(hold.needs_isolation for hold, _ in claimed))
+
+    def extend_holds(self, hold_ms: float) -> bool:
+        """Hold the claimed keys for this long from now, while their handlers run.
+
+        Return whether the run still has all of them. Any thread may call this.
+        """
+        lot, until_ms = self._lot, round(self._timer.now_ms() + hold_ms + SKEW_MS)
+        keys, extended = [hold.key for hold, _ in self._claims.current], list[ParkedKey | None]()
+        lot.for_each(keys, lambda key: extended.append(lot.call(lot.store.extend, key, until_ms)))
+        return None not in extended
 
     def commit(self, results: Mapping[int, Exception | None]) -> None:
         """Apply the results, given by index in the claim. A missing record was not started."""

@@ -85,7 +85,7 @@ class Claims:
 
     def _read_page(self, hold: Hold) -> None:
         """Fill the key's page or end its hold. Several keys are read at the same time."""
-        held, until_ms = self.held, self.held.timer.hold_until_ms()
+        held, until_ms = self.held, self.held.timer.hold_until_ms(is_suspect=hold.needs_isolation)
         is_stale = hold.tried_to_lift or until_ms - (hold.key.hold_until_ms or 0) > RENEW_MS
         if is_stale and not hold.renew(until_ms):
             return

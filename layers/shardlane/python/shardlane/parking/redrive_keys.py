@@ -165,7 +165,8 @@ class HeldKeys:
             heads = lot.call(lot.store.parked, lot.consumer, key.key_hash, 1)
             if heads and not self.is_ours(heads[0]):
                 return Redriven(End.OTHER_STREAM, at=replace(heads[0], data=None))
-        request = (key, self.holder, round(timer.now_ms()), timer.hold_until_ms())
+        until_ms = timer.hold_until_ms(is_suspect=key.is_suspect)
+        request = (key, self.holder, round(timer.now_ms()), until_ms)
         if (held := lot.call(lot.store.acquire, *request)) is None:
             return Redriven(End.NOT_HELD)
         return Hold(lot, key, held, Attempt.DUE if selection is None else selection.attempt_of(key))

@@ -24,12 +24,13 @@ class RunTimer:
         hold_ms: float,
         should_continue: Callable[[], bool],
         timeout_s: float = math.inf,
+        suspect_hold_ms: float = math.inf,
     ) -> None:
         self._clock, self._should_continue = clock, should_continue
         self.budget_s, self._hold_ms = budget_s, hold_ms
         self._ahead_ms = 0.0 if time_ms is None else time_ms - clock.wall_ms()
         self._started_ms = self._claimed_ms = self._asked_ms = self.now_ms()
-        self._timeout_s = timeout_s
+        self._timeout_s, self._suspect_hold_ms = timeout_s, min(hold_ms, suspect_hold_ms)
         self._longest_s = 0.0
         """The longest time between two starts, which is the estimate for the next call."""
         self._lock = threading.Lock()
@@ -60,5 +61,8 @@ class RunTimer:
         self.note_step()
         return self.has_time() and self.claim_age_ms() < SKEW_MS / 2
 
-    def hold_until_ms(self) -> int:
-        return round(self.now_ms() + self._hold_ms + SKEW_MS)
+    def hold_ms(self, *, is_suspect: bool) -> float:
+        return self._suspect_hold_ms if is_suspect else self._hold_ms
+
+    def hold_until_ms(self, *, is_suspect: bool) -> int:
+        return round(self.now_ms() + self.hold_ms(is_suspect=is_suspect) + SKEW_MS)
