@@ -272,6 +272,18 @@ class Channel:
                 and each.key not in lanes.aside
             ]
 
+    def behind_other_keys(self, deliveries: Sequence[Delivery]) -> set[Delivery]:
+        """Of records of one shard and key, return those that follow an unsettled record with the
+        same partition key and another order key."""
+        first, behind = deliveries[0], set(deliveries)
+        with self._lock:
+            for each in first.shard.arrived:
+                behind.discard(each)
+                is_sibling = each.key != first.key and each.partition_key == first.partition_key
+                if not behind or (is_sibling and each.state != "settled"):
+                    break
+        return behind
+
     def upcoming(self) -> list[Delivery]:
         """Return the admitted records that have not started."""
         with self._lock:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 
+from shardlane.consumer import order_keys
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.crashes import CRASHES, CrashDetector
 from shardlane.consumer.failure_log import FailureLog
@@ -128,7 +129,7 @@ class Failures:
             return True
         if self._parking is None or delivery.shard.is_redrive:
             return False
-        for key in _parking_keys(delivery):
+        for key in order_keys.names(delivery):
             if self._parking.client.keys.status(key) is not False:
                 return True
         if self.timeouts is not None and self.timeouts.hang_of(delivery) is not None:
@@ -178,6 +179,7 @@ class Failures:
         size = len(batch)
         if not self.is_watching or self._parking is None:
             return size
+        size = order_keys.max_call_size(batch)
         for index, each in enumerate(batch):
             if index >= size:
                 break
@@ -211,10 +213,15 @@ class Failures:
         """Return True if the record's key is not parked. Otherwise park or postpone the record."""
         if self._parking is None:
             return True
+        if not (delivery.parked or order_keys.parkable(self._channel, [delivery])):
+            self.postpone(delivery, _HOLD_WAIT_MS)
+            return False
         client = self._parking.client
         try:
-            for key in _parking_keys(delivery):
-                if delivery.parked or not await client.is_parked(key, self._upcoming_keys(batch)):
+            for key in order_keys.names(delivery):
+                if delivery.parked or not await order_keys.is_blocked_by(
+                    client, delivery, key, self._upcoming_keys(batch)
+                ):
                     continue
                 if self._parking.redriver.is_finishing(key):
                     # Parking more would keep a busy key's redrive from ever reaching the end.
@@ -236,12 +243,13 @@ class Failures:
 
     def _upcoming_keys(self, batch: Sequence[Delivery]) -> Iterator[str]:
         for each in chain(batch, self._channel.upcoming()):
-            yield from _parking_keys(each)
+            yield from order_keys.names(each)
 
     async def _park_behind(
         self, client: LotClient, key: str, first: Delivery, batch: Sequence[Delivery]
     ) -> None:
         together = [first, *self._channel.behind(first, set(batch), MOST_BEHIND - 1)]
+        together = order_keys.parkable(self._channel, together) or [first]
         records = [snapshot(each, key) for each in together]
         try:
             settled = await client.call(self._settlement.start, records)
@@ -406,10 +414,3 @@ class Failures:
             delivery.postponements += MAX_DRAIN_POSTPONEMENTS + 1
         self._channel.set_aside(delivery)
         self._loop.call_at(due_s, self._channel.resume, delivery)
-
-
-def _parking_keys(delivery: Delivery) -> tuple[str, ...]:
-    """A partition key that was parked before ``key=`` was set still blocks all of its records."""
-    if delivery.custom_key is None or delivery.partition_key is None:
-        return (delivery.order_key,)
-    return delivery.custom_key, delivery.partition_key

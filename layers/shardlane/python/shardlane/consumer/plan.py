@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from shardlane.consumer.held_record import HeldRecord
 from shardlane.consumer.progress import Delivery
 from shardlane.consumer.threads import contained
-from shardlane.order_key import KeyFunction, order_key_of, unkeyed
+from shardlane.order_key import KeyFunction, names_of, unkeyed_names
 from shardlane.record import Record
 from shardlane.rules import check_key_function
 from shardlane.validation import check_integer
@@ -47,15 +47,16 @@ class WorkerPlan:
         delivery.custom_key = delivery.key_error = None
         try:
             if order_key is not None:
-                delivery.key = delivery.custom_key = order_key_of(HeldRecord(delivery), order_key)
+                delivery.names = names_of(HeldRecord(delivery), order_key)
+                delivery.key = delivery.custom_key = delivery.names[-1]
             elif self.key is None:
                 delivery.key = None
             elif self.key is not by_key:
                 delivery.key = _checked(self.key(HeldRecord(delivery)))
         except BaseException as error:
             delivery.key_error = contained(error)
-            fallback = None if order_key is None else unkeyed(HeldRecord(delivery))
-            delivery.key = delivery.custom_key = fallback
+            delivery.names = unkeyed_names(HeldRecord(delivery))
+            delivery.key = delivery.custom_key = None if order_key is None else delivery.names[-1]
 
 
 def _checked(key: object) -> str | None:

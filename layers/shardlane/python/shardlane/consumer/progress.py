@@ -30,11 +30,13 @@ class Delivery:
 
     __slots__ = (
         *("shard", "raw", "sub", "size_bytes", "state", "started_s"),
-        *("key", "lane", "custom_key", "key_error"),
+        *("key", "lane", "custom_key", "names", "key_error"),
         *("failures", "first_error", "parked", "postponements"),
     )
 
     started_s: float
+    names: tuple[str, ...]
+    """The names under which the key can be parked. It is set together with ``custom_key``."""
 
     def __init__(self, shard: ShardProgress, raw: ServiceRecord, sub: int = 0) -> None:
         self.shard = shard
