@@ -16,6 +16,7 @@ from shardlane.parking.stores import (
     Parked,
     ParkedKey,
 )
+from tests.shardlane.consumer.sim.conflicts import LeaseItems, TransactionalStore
 from tests.shardlane.consumer.sim.ledger import Ledger
 from tests.shardlane.consumer.sim.network import Link
 
@@ -65,8 +66,9 @@ class FaultyLot:
         self._lot = lot
         self._link = link
 
-    def as_lot(self) -> ParkingLot:
-        return ParkingLot(consumer=LOT_OF, store=self, max_parked_keys=3)
+    def as_lot(self, items: LeaseItems | None = None) -> ParkingLot:
+        store = self if items is None else TransactionalStore(self._lot, items, self._call)
+        return ParkingLot(consumer=LOT_OF, store=store, max_parked_keys=3)
 
     def __getattr__(self, verb: str) -> Callable[..., Any]:
         return lambda *given: self._call(lambda: getattr(self._lot, verb)(*given))

@@ -16,6 +16,7 @@ from shardlane.consumer.leases import (
     Unknown,
 )
 from shardlane.parking.stores import OwnerCheck
+from tests.shardlane.consumer.sim.conflicts import LeaseItems
 from tests.shardlane.consumer.sim.ledger import Ledger, Write
 from tests.shardlane.consumer.sim.network import Link
 
@@ -29,8 +30,10 @@ class FaultyStore:
 
     is_shared = True
 
-    def __init__(self, table: MemoryLeaseTable, link: Link, ledger: Ledger) -> None:
-        self._table = FaultyTable(table, link, ledger)
+    def __init__(
+        self, table: MemoryLeaseTable, link: Link, ledger: Ledger, items: LeaseItems
+    ) -> None:
+        self._table = FaultyTable(table, link, ledger, items)
 
     async def open(self, stream: StreamIdentity, answer_s: float = 1.0) -> FaultyTable:
         return self._table
@@ -40,10 +43,13 @@ class FaultyStore:
 
 
 class FaultyTable:
-    def __init__(self, table: MemoryLeaseTable, link: Link, ledger: Ledger) -> None:
+    def __init__(
+        self, table: MemoryLeaseTable, link: Link, ledger: Ledger, items: LeaseItems
+    ) -> None:
         self._table = table
         self._link = link
         self._ledger = ledger
+        self._items = items
 
     async def scan(self) -> list[Lease] | Unknown:
         if self._link.happens(self._link.weather.refused):
@@ -79,6 +85,8 @@ class FaultyTable:
         sent_s = asyncio.get_running_loop().time()
 
         def effect() -> Answer:
+            if code := self._items.rejection(what.shard_id):
+                return Unknown(code)
             before = self._table.rows.get(what.shard_id)
             answer = at_once(verb())
             if isinstance(answer, Done):

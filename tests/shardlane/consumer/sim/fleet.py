@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from shardlane import Backoff, Drop, FailurePolicy, Record
@@ -23,6 +23,7 @@ from shardlane.consumer.worker_pools import WorkerPlan, by_key, workers
 from shardlane.errors import StoreUnavailable
 from shardlane_lab.kinesis.model import Kinesis
 from shardlane_lab.virtual_time import wall_ms
+from tests.shardlane.consumer.sim.conflicts import LeaseItems
 from tests.shardlane.consumer.sim.faulty_kinesis import FaultyKinesis
 from tests.shardlane.consumer.sim.faulty_lot import FaultyLot, Lot
 from tests.shardlane.consumer.sim.faulty_table import FaultyStore
@@ -47,6 +48,7 @@ class Services:
     loop: SeededLoop
     start: Position
     lot: Lot
+    items: LeaseItems = field(default_factory=LeaseItems)
 
 
 class Trouble:
@@ -188,7 +190,7 @@ class SimulatedMachine:
         return Subscription(
             STREAM,
             source=source,
-            leases=FaultyStore(services.table, store_link, services.ledger),
+            leases=FaultyStore(services.table, store_link, services.ledger, services.items),
             start=services.start,
             on_failure=self._policy(lot_link),
             kinesis=FaultyKinesis(services.model, wall_ms, kinesis_link, services.ledger, owner),
@@ -210,7 +212,8 @@ class SimulatedMachine:
         backoff = Backoff(first_ms=50, most_ms=500)
         if not self._setting.parks:
             return FailurePolicy.stop(2, backoff)
-        lot = FaultyLot(self._services.lot, lot_link).as_lot()
+        items = self._services.items if self._setting.conflicts else None
+        lot = FaultyLot(self._services.lot, lot_link).as_lot(items)
         return FailurePolicy.park(lot, 2, backoff, max_new_keys=2)
 
     async def _run(self, subscription: Subscription) -> RunResult | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal
 
@@ -60,6 +60,8 @@ class Setting:
     """Share of puts that are aggregates of three records of one key."""
     parks: bool = False
     """Whether what fails twice is parked, and its key with it; else it is tried until it works."""
+    conflicts: bool = False
+    """Whether parking transactions take time, and conflict with other requests to their lease."""
     skew_s: dict[str, float] = field(default_factory=dict)
     """What a machine's wall clock is off by."""
 
@@ -82,6 +84,8 @@ def drawn(seed: int) -> History:
     random = Random(f"{seed}/history")
     parks = Random(f"{seed}/parks").random() < 0.4
     setting = _setting(random, parks=parks)
+    if parks and Random(f"{seed}/conflicts").random() < 0.5:
+        setting = replace(setting, conflicts=True)
     events = [Event(random.uniform(0, 4), "start", machine) for machine in MACHINES]
     events += [_event(random) for _ in range(random.randint(3, 12))]
     if random.random() < 0.3:

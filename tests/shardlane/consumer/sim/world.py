@@ -14,6 +14,7 @@ from shardlane_lab.kinesis.limits import Limits
 from shardlane_lab.kinesis.model import Kinesis
 from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 from tests.shardlane.consumer.sim.aggregates import aggregated
+from tests.shardlane.consumer.sim.conflicts import lockstep_threads
 from tests.shardlane.consumer.sim.faulty_lot import LOT_OF, Lot
 from tests.shardlane.consumer.sim.fleet import STREAM, Services, SimulatedMachine
 from tests.shardlane.consumer.sim.history import MACHINES, Event, History
@@ -43,7 +44,8 @@ class Result:
 
 
 def play(history: History) -> Result:
-    return run_seeded(World(history).run(), history.seed)
+    with lockstep_threads():
+        return run_seeded(World(history).run(), history.seed)
 
 
 class World:

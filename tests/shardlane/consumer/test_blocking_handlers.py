@@ -1,0 +1,71 @@
+"""Blocking handlers with real threads. ``sim/test_blocking_scenarios.py`` covers the timing."""
+
+import asyncio
+import threading
+import time
+from math import inf
+
+from shardlane.consumer import by_key, workers
+from shardlane.consumer.gate import gate_of_loop
+from tests.shardlane.consumer.realtime import Stream, running
+
+
+def test_blocking_line_is_reported_once_and_handlers_stay_on_the_loop(caplog):
+    stream, loops = Stream(), []
+    for number in range(200):
+        stream.put(b"x", str(number))
+
+    def send_email():
+        threading.Event().wait(0 if "blocks the event loop" in caplog.text else 0.3)
+
+    async def handle(record):
+        send_email()
+        loops.append(asyncio.get_running_loop())
+
+    async def main():
+        subscription = stream.subscription()
+        async with running(subscription, subscription.run(handle, workers(4, by_key))) as until:
+            await until(lambda: len(loops) >= 200)
+        assert set(loops) == {asyncio.get_running_loop()}
+
+    asyncio.run(main())
+    (warning,) = [each for each in caplog.messages if "blocks the event loop" in each]
+    assert f"{__file__}:{send_email.__code__.co_firstlineno + 1} in send_email" in warning
+
+
+def test_threads_start_no_call_until_a_late_loop_has_renewed_its_leases():
+    stream, events, proceed = Stream(), [], threading.Event()
+    for _ in range(2):
+        stream.put(b"x")
+
+    class StaleLease:
+        stale_s = -inf
+
+        def renew_stale(self):
+            if proceed.is_set():
+                events.append("renewal")
+                self.stale_s = inf
+
+    def handle(record):
+        events.append("call")
+        proceed.wait()
+
+    def block_loop(subscription, gate):
+        while time.monotonic() < gate.threads_until_s:
+            time.sleep(0.01)
+        proceed.set()
+        while not subscription.stats().counters.handled:
+            time.sleep(0.01)
+
+    async def main():
+        subscription, gate = stream.subscription(), gate_of_loop()
+        async with running(subscription, subscription.run(handle)) as until:
+            await until(lambda: events)
+            protecting = asyncio.create_task(gate.protect(StaleLease()))
+            await asyncio.sleep(0)
+            block_loop(subscription, gate)
+            await until(lambda: len(events) == 3)
+            protecting.cancel()
+
+    asyncio.run(main())
+    assert events == ["call", "renewal", "call"]
