@@ -106,8 +106,9 @@ class TransactionalStore:
 
     blocking = True
 
-    def __init__(self, store, items, send=lambda request: request()):
+    def __init__(self, store, items, send=lambda request: request(), on_replay=list):
         self._store, self._items, self._send = store, items, send
+        self._on_replay = on_replay
 
     def __getattr__(self, name):
         method = getattr(self._store, name)
@@ -141,7 +142,12 @@ class TransactionalStore:
         return Behind(already_parked=already, lifted=no_key and not already)
 
     def _put(self, record):
-        return _write(record.key_hash, record.place, partial(self._store.occupant, record))
+        def is_there():
+            if found := self._store.occupant(record):
+                self._on_replay([found])
+            return found
+
+        return _write(record.key_hash, record.place, is_there)
 
     def _checked(self, owner, writes):
         if isinstance(owner, SharedOwnerCheck):

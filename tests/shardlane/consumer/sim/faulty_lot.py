@@ -67,7 +67,9 @@ class FaultyLot:
         self._link = link
 
     def as_lot(self, items: LeaseItems | None = None) -> ParkingLot:
-        store = self if items is None else TransactionalStore(self._lot, items, self._call)
+        store = self
+        if items is not None:
+            store = TransactionalStore(self._lot, items, self._call, self._lot._told)
         return ParkingLot(consumer=LOT_OF, store=store, max_parked_keys=3)
 
     def __getattr__(self, verb: str) -> Callable[..., Any]:

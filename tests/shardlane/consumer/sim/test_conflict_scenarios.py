@@ -81,7 +81,7 @@ def test_separate_transactions_would_conflict(monkeypatch):
 
 
 def test_small_lease_table_slows_parking_but_loses_no_lease():
-    result = incident(40, 250, 20, write_units=10)
+    result = incident(40, 250, 12, write_units=10)
     assert result["ProvisionedThroughputExceeded"]
     assert result["leases_lost"] == 0
 

@@ -234,8 +234,11 @@ class ShardConsumer:
 
     async def _write(self, change: Change) -> ShutdownReason | None:
         """One write and what follows from its answer; returns how the lease ended, if it did."""
-        held, sent_s = self.held, self._clock_s()
-        answer = await self._send(change)
+        held = self.held
+        async with self.sync.access.turn(self.shard_id):
+            if (sent_s := self._clock_s()) >= held.deadline_s:
+                return None
+            answer = await self._send(change)
         result = held.judge(answer, sent_s)
         self.sync.access.note_write(self.shard_id, must_repeat=result is WriteResult.UNKNOWN)
         self.channel.set_deadline(self.reading, held.deadline_s)
@@ -264,7 +267,7 @@ class ShardConsumer:
     async def _send(self, change: Change) -> Answer:
         held, sync = self.held, self.sync
         try:
-            async with asyncio.timeout_at(held.deadline_s), sync.access.turn(self.shard_id):
+            async with asyncio.timeout_at(held.deadline_s):
                 request = sync.table.write(self.shard_id, held.lease.counter, held.me, change)
                 return await response_within(request, self._timings.answer_s)
         except TimeoutError:
