@@ -12,6 +12,7 @@ from math import inf
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.errors import ConsumerError
 from shardlane.consumer.lot_client import LotClient
+from shardlane.consumer.order_keys import check_redriven
 from shardlane.consumer.plan import WorkerPlan
 from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.stall import HANGING_AFTER_S
@@ -248,6 +249,8 @@ class Redriver:
         try:
             for each in deliveries:
                 self.assign_keys(each)
+            await check_redriven(self.client, records, deliveries)
+            for each in deliveries:
                 if each.key_error is not None:
                     errors[each] = each.key_error
                     break
