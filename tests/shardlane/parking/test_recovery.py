@@ -55,7 +55,7 @@ class Function:
         return (self._end_s - self.clock.now_s) * 1000
 
     def handle(self, record):
-        self.clock.now_s += self.call_s
+        self.clock.now_s += self.call_s(record) if callable(self.call_s) else self.call_s
         self.calls.append(record)
 
     def invoke(self, event):
@@ -252,6 +252,16 @@ def test_a_long_batch_starts_no_parked_record():
     assert [each.partition_key for each in function.calls] == ["alice", "alice", "bob", "bob"]
 
 
+def test_a_batch_does_not_drain_a_record_that_hung():
+    store = MemoryParkingStore()
+    store.park_first(parked_key(flowing=True), parked(0, reason="HandlerTimeout: 27 s"))
+    function = Function(store, 0)
+    function.invoke({"Records": [entry(1, "alice")]})
+    assert function.calls == []
+    function.invoke(redrive_event())
+    assert len(function.calls) == 2
+
+
 # Bulk handlers
 
 
@@ -261,10 +271,20 @@ def test_a_busy_key_is_redriven_in_calls_of_bulk_size():
     store.remove = lambda *records: transactions.append(len(records)) or remove(*records)
     function = Function(store, 1, bulk_size=500)
     function.invoke(redrive_event())
-    assert [*map(len, function.calls)] == [500, 500, 200]
+    assert [*map(len, function.calls)] == [50, 500, 500, 150]
     numbers = [each.sequence_number for call in function.calls for each in call]
     assert numbers == [*map(sequence, range(1_200))]
     assert max(transactions) == MOST_BEHIND
+
+
+@pytest.mark.parametrize("record_s", [0.1, 0.25])
+@pytest.mark.parametrize("keys", [1, 12, 600])
+def test_bulk_calls_whose_time_grows_with_their_size_end_before_the_timeout(record_s, keys):
+    store = lot_with(*range(600 // keys), keys=names(keys))
+    function = Function(store, lambda records: record_s * len(records), bulk_size=500)
+    for _ in range(12):
+        function.invoke(redrive_event())
+    assert (sum(map(len, function.calls)), store.keys(CONSUMER)) == (600, [])
 
 
 def test_slow_bulk_calls_are_filled_from_many_keys():

@@ -188,7 +188,7 @@ class Redrive:
         handled = sum(hold.report.handled for hold in outcomes) - before
         self._report.counters["RedrivenRecords"] += handled
         self.finishing = frozenset()
-        self._claims.resize()
+        self._claims.resize(len(claimed))
 
     def note_timeout(self, record: Record, error: Exception) -> ParkedKey | None:
         """Store where a claimed record hangs, shortly before its process is ended.

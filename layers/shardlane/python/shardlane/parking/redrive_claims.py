@@ -13,6 +13,7 @@ from shardlane.parking.redrive_lot import MAX_CONCURRENT_KEYS
 from shardlane.parking.stores import MOST_BEHIND
 from shardlane.policy import Policies
 from shardlane.record import Record
+from shardlane.settlement import DRAIN_FACTOR
 from shardlane.tracebacks import reason_of
 
 CLAIM_KEYS = MAX_CONCURRENT_KEYS
@@ -24,6 +25,8 @@ CLAIM_RECORDS = 10_000
 RECORDS_PER_BUDGET_S = 200
 """Limits one key's part of a claim, so that there is time to delete it. The key's partition
 accepts at most 500 deletions per second."""
+ESTIMATE_SHARE = 0.7
+"""The part of the remaining time for which bulk calls are planned."""
 QUICK_CLAIM_MS = 1_000
 """Claims grow until they take this much longer than the run's quickest one."""
 READ_AHEAD = 4
@@ -50,6 +53,8 @@ class Claims:
         """The holds of the current claim, each with its number of records."""
         self._room_bytes = self._room_records = 0
         self._quickest_ms = math.inf
+        self._records_per_s: float | None = None
+        """The speed of one worker in the last claim."""
 
     def read(self) -> list[Record]:
         """Return the first records of the held keys. A key without any is lifted."""
@@ -66,8 +71,8 @@ class Claims:
         self.current = claimed
         return records
 
-    def resize(self) -> None:
-        """After a claim is committed, choose the number of keys in the next one."""
+    def resize(self, keys: int) -> None:
+        """After a claim with this many keys is committed, choose the size of the next one."""
         timer, max_keys = self.held.timer, CLAIM_KEYS
         took_ms, records = timer.claim_age_ms(), CLAIM_RECORDS - self._room_records
         # A bulk call or a write after the batch takes its time however small the claim is.
@@ -76,7 +81,8 @@ class Claims:
         if self.bulk_size > 1:
             to_fill_calls = self.key_count * self.bulk_size * self.workers // max(1, records)
             max_keys = max(max_keys, min(to_fill_calls, MAX_BULK_KEYS))
-        grows = is_quick and self._has_room()
+        self._records_per_s = 1000 * records / max(1, took_ms * min(keys, self.workers))
+        grows = is_quick and self._has_room() and 2 * took_ms / 1000 <= timer.left_s()
         count = min(max_keys, 2 * self.key_count) if grows else self.key_count // 2
         self.key_count = max(self.workers, count)
 
@@ -91,7 +97,7 @@ class Claims:
             return
         if not hold.page:
             limit, max_bytes = self._size(hold), PAGE_BYTES
-            if limit > MOST_BEHIND:
+            if self.bulk_size > MOST_BEHIND:
                 max_bytes = max(max_bytes, CLAIM_BYTES // 2 // len(held.holds))
             elif hold.before.flowing or hold.report.handled:
                 limit *= READ_AHEAD
@@ -137,8 +143,20 @@ class Claims:
         """Return how many records of the key one claim may have."""
         if hold.needs_isolation:
             return 1
-        deletable = RECORDS_PER_BUDGET_S * self.held.timer.budget_s
-        size = max(self.page_size, int(min(self.bulk_size, deletable)))
+        size = self._bulk_share() if self.bulk_size > 1 else self.page_size
         if hold.follows_call_failure:  # Doubling from one gets closer to the cause in every run.
             return min(size, max(1, hold.report.handled))
         return size
+
+    def _bulk_share(self) -> int:
+        """Return one key's part of bulk calls that end in time, even if each record adds to it."""
+        held, timer = self.held, self.held.timer
+        if math.isinf(timer.left_s()):
+            fitting = math.inf
+        elif self._records_per_s is not None:
+            keys_per_worker = math.ceil(len(held.holds) / self.workers)
+            fitting = ESTIMATE_SHARE * self._records_per_s * timer.left_s() / keys_per_worker
+        else:  # The batch of a drain would have passed the records that it parked in one call.
+            fitting = max(self.page_size, sum((held.quotas or {}).values()) // DRAIN_FACTOR)
+        deletable = RECORDS_PER_BUDGET_S * timer.budget_s
+        return max(1, int(min(fitting, max(self.page_size, min(self.bulk_size, deletable)))))

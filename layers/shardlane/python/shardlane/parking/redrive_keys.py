@@ -94,9 +94,12 @@ class HeldKeys:
         self.for_each([hold], self.pause)
 
     def suspect(self, hold: Hold) -> None:
-        """Put back a key whose first record hung after the key was parked for another error."""
+        """Put back a key whose first record hung after the key was parked for another error.
+
+        It is tried again as a suspect, but never early or within a batch's invocation.
+        """
         self.for_each([hold], self.pause)
-        if hold.attempt is Attempt.DUE:
+        if hold.attempt is Attempt.DUE and self.quotas is None:
             self._suspects.append(replace(hold.key, holder=None))
         else:
             del self.report.results[hold.key.key_hash]

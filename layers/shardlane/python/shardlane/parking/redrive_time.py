@@ -38,10 +38,14 @@ class RunTimer:
     def now_ms(self) -> float:
         return self._clock.wall_ms() + self._ahead_ms
 
+    def left_s(self) -> float:
+        """Return how long a call that starts now may take."""
+        return USABLE_SHARE * self._timeout_s - (self.now_ms() - self._started_ms) / 1000
+
     def has_time(self, share: float = 1.0) -> bool:
         """Return whether the run has used at most this share of its budget."""
         elapsed_s = (self.now_ms() - self._started_ms) / 1000
-        fits = elapsed_s + self._longest_s <= USABLE_SHARE * self._timeout_s
+        fits = self._longest_s <= self.left_s()
         return fits and elapsed_s <= share * self.budget_s and self._should_continue()
 
     def start_claim(self) -> None:
