@@ -30,7 +30,8 @@ from shardlane.parking.keys import ParkedKey, key_hash
 from shardlane.parking.records import parked_of
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
-from shardlane_lab.incidents.simulation import TABLE_CALL_S, TIMEOUT_S
+from shardlane_lab.incidents.simulation import TIMEOUT_S
+from shardlane_lab.incidents.table import TABLE_CALL_S
 from shardlane_lab.virtual_time import EPOCH_MS
 
 CONSUMER = "billing"

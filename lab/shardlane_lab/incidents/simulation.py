@@ -25,7 +25,6 @@ from shardlane.policy import OnFailure
 from shardlane_lab.aws.mapping_config import MappingConfig
 from shardlane_lab.aws.trial import MappingTrial, TrialSettings
 from shardlane_lab.incidents.environment import ExecutionEnvironment, ProcessKilled
-from shardlane_lab.incidents.table import TABLE_CALL_S as TABLE_CALL_S
 from shardlane_lab.incidents.table import SimulatedTable
 from shardlane_lab.virtual_time import wall_ms
 
