@@ -16,6 +16,7 @@ from tools.install import with_pip, with_uv
 def test_upgrade_from_the_same_url_installs_the_current_code(install, release, tmp_path):
     origin, python = tmp_path / "origin.git", tmp_path / "env/bin/python"
     run("git", "clone", "--quiet", "--bare", ROOT, origin, folder=tmp_path)
+    head = run("git", "rev-parse", "HEAD", folder=origin).strip()
     run("git", "symbolic-ref", "HEAD", "refs/heads/published", folder=origin)
     venv.create(tmp_path / "env", symlinks=True)
     url = origin.as_uri().replace("file://", "git+file://localhost")  # Older pip needs a host.
@@ -33,7 +34,6 @@ def test_upgrade_from_the_same_url_installs_the_current_code(install, release, t
         return [each.stem.split("-")[1] for each in site.glob("shardlane*.dist-info")]
 
     assert upgrade_to(release) == ["0.1.0"] * len(packages)
-    head = run("git", "rev-parse", "HEAD", folder=ROOT).strip()
     assert upgrade_to(head) == [__version__] * len(packages)
 
 
