@@ -89,7 +89,7 @@ def _transaction(backend: DynamoDBBackend, transact_items: list[dict[str, Any]])
         moto_transaction(backend, transact_items)  # Only a full copy can undo stream records.
         return
     draft = copy.copy(backend)
-    draft.tables = {name: _View(table) for name, table in backend.tables.items()}
+    draft.tables = {name: _View(table) for name, table in backend.tables.items()}  # type: ignore[abstract]
     for table, key in targets:
         _store(draft.tables[table.name], key, copy.deepcopy(table.get_item(*key)))
     moto_transaction(draft, transact_items)
@@ -102,7 +102,7 @@ def _query(table: Table, *args: Any, **kwargs: Any) -> Any:
     request = _QUERY_SIGNATURE.bind(table, *args, **kwargs).arguments
     if request.get("index_name") or request.get("filter_kwargs") or not table.has_range_key:
         return moto_query(table, *args, **kwargs)
-    view = _View(table)
+    view = _View(table)  # type: ignore[abstract]
     view.items[request["hash_key"]] = {item.range_key: item for item in _page(table, request)}
     return moto_query(view, *args, **kwargs)
 
