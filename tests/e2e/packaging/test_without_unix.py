@@ -1,0 +1,54 @@
+"""The library, its pytest fixture and its command use nothing that Python lacks on Windows."""
+
+import sys
+from pathlib import Path
+
+from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of
+from tests.e2e.packaging.test_wheels import run
+from tests.shardlane.consumer.processes.local_services import local_services
+
+ENVIRONMENT = NO_ACCOUNT | {
+    "PYTHONPATH": str(Path(__file__).with_name("without_unix")),
+    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+}
+IMPORT_EVERYTHING = """
+import importlib, pkgutil, signal, shardlane, shardlane_cli
+assert not hasattr(signal, "SIGALRM")
+for package in (shardlane, shardlane_cli):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
+"""
+HANDLER = """
+import os, signal
+
+def handle(record):
+    if record.json() == "last":
+        os.kill(os.getpid(), signal.SIGINT)
+"""
+
+
+def test_the_lambda_quick_start_passes(tmp_path):
+    function, conftest, test, *_ = blocks_of(ROOT / "docs/getting-started/lambda.md", ROOT)
+    (tmp_path / "conftest.py").write_text(conftest.text + IMPORT_EVERYTHING)
+    (tmp_path / "test_billing.py").write_text(function.text + test.text)
+    pytest = (sys.executable, "-m", "pytest", "-p", "shardlane_lab.pytest_plugin")
+
+    assert "1 passed" in run(*pytest, folder=tmp_path, **ENVIRONMENT)
+
+
+def test_the_worker_parks_a_record_and_stops_on_ctrl_c(tmp_path):
+    (tmp_path / "orders.py").write_text(HANDLER)
+    with local_services() as services:
+        services.create_stream("orders", 1)
+        services.create_parking_table("parking")
+        services.put("orders", ("not JSON", "bob"), ('"last"', "alice"))
+
+        def shardlane(arguments):
+            command = (sys.executable, "-m", "shardlane_cli.main", *arguments.split())
+            return run(*command, folder=tmp_path, **ENVIRONMENT | services.variables)
+
+        shardlane(
+            "consume orders --handler orders:handle --start horizon --leases dynamodb:leases "
+            "--on-failure park --attempts 1 --parking-table parking --consumer billing"
+        )
+        assert "bob" in shardlane("parked --table parking --consumer billing --keys")
