@@ -13,6 +13,7 @@ import base64
 import json
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -228,9 +229,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
     print(f"{'':52} {'shardlane':>9} {'Powertools':>9}")
-    with empty_table() as variables:
+    with empty_table() as variables, tempfile.TemporaryDirectory() as folder:
         # With this variable, the processor watches for timeouts as it does in Lambda.
-        os.environ.update(variables, AWS_LAMBDA_RUNTIME_API="127.0.0.1:9")
+        os.environ.update(variables, AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
         results = [
             *measured(given.rounds),
             with_real_client(100, given.rounds, calls=20),

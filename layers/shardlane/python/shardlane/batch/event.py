@@ -65,6 +65,28 @@ class EventRecords:
         self.created: dict[int, Record] = {}
         self.renumbered: set[str] = set()
         """The sequence numbers whose parts did not have distinct sub-sequence numbers."""
+        entries = list(entries)
+        if not self._read_plain(entries):
+            self._read_each(entries)
+        if len(set(self.sequence_numbers)) < len(self.sequence_numbers):
+            self._number_parts()
+
+    def _read_plain(self, entries: list[RawRecord]) -> bool:
+        """The fast path. Return False unless every entry is well formed and not an aggregate."""
+        try:
+            payloads = [entry["kinesis"] for entry in entries]
+            numbers = [each["sequenceNumber"] for each in payloads]
+            keys = [each["partitionKey"] for each in payloads]
+            prefixes = " ".join([each["data"][:5] for each in payloads])
+            has_numbers = all(numbers) and "".join(numbers).encode().isdigit()
+        except (KeyError, TypeError, ValueError, AttributeError):
+            return False
+        if not has_numbers or AGGREGATE_BASE64 in prefixes or set(map(type, keys)) != {str}:
+            return False
+        self.keys, self.sequence_numbers, self.entries = keys, numbers, entries
+        return True
+
+    def _read_each(self, entries: list[RawRecord]) -> None:
         keys, numbers, kept = self.keys, self.sequence_numbers, self.entries
         for index, entry in enumerate(entries):
             try:
@@ -81,8 +103,6 @@ class EventRecords:
             keys.append(key if type(key) is str else Record.from_event(entry).order_key)
             numbers.append(number)
             kept.append(entry)
-        if len(set(numbers)) < len(numbers):
-            self._number_parts()
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> EventRecords:
