@@ -58,6 +58,8 @@ class Reader(NamedTuple):
     """The function's ``ApplicationLogLevel``."""
     ignored: tuple[str, ...] = ()
     """Its settings that apply only to other event sources."""
+    in_vpc: bool = False
+    """Whether the function is connected to a VPC."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +75,18 @@ class Inspected:
     """What was skipped or assumed."""
     acknowledged: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The reason for each accepted finding, by logical ID and rule."""
+    setting_names: dict[str, str] = field(default_factory=dict)
+    """The input's name for each setting that it spells differently from CloudFormation."""
+
+
+def invalid_settings(settings: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yields the name of each setting that Lambda would reject, and the problem."""
+    for name in _INTEGER_SETTINGS:
+        value = settings.get(name)
+        if value not in (None, UNKNOWN) and not re.fullmatch(r"-?\d{1,18}(\.0)?", str(value)):
+            yield name, f"must be an integer, got {value!r}"
+    if (start := settings.get("StartingPosition")) not in (None, UNKNOWN, *_POSITIONS):
+        yield "StartingPosition", f"must be one of {', '.join(_POSITIONS)}, got {start!r}"
 
 
 # --- a template -------------------------------------------------------------------------------
@@ -153,16 +167,9 @@ def _add_reader(
     settings: dict[str, Any],
     function: dict[str, Any],
 ) -> None:
-    for name in _INTEGER_SETTINGS:
-        value = settings.get(name)
-        if value not in (None, UNKNOWN) and not re.fullmatch(r"-?\d{1,18}(\.0)?", str(value)):
-            problem = f"{name} of {where} must be an integer, got {value!r}"
-            raise template.error(problem, *where.split("."), name)
-    if (start := settings.get("StartingPosition")) not in (None, UNKNOWN, *_POSITIONS):
-        problem = (
-            f"StartingPosition of {where} must be one of {', '.join(_POSITIONS)}, got {start!r}"
-        )
-        raise template.error(problem, *where.split("."), "StartingPosition")
+    if invalid := next(invalid_settings(settings), None):
+        name, problem = invalid
+        raise template.error(f"{name} of {where} {problem}", *where.split("."), name)
     if unknown := [name for name in _CHECKED_SETTINGS if settings.get(name) is UNKNOWN]:
         found.notes.append(f"{where}: not checked, known only at deployment: {', '.join(unknown)}")
     source_id, stream = template.referenced(source)
@@ -173,10 +180,16 @@ def _add_reader(
         source_id = _source_text(template, source)
         fan_out = ("/consumer/" if ":kinesis:" in source_id else "consumer") in source_id.lower()
     strategy = template.evaluate(section(stream, "Properties").get("RecordDistributionStrategy"))
-    level = _log_level(template, function)
+    level = template.evaluate(
+        _config(template, function, "LoggingConfig").get("ApplicationLogLevel")
+    )
+    vpc = _config(template, function, "VpcConfig")
+    in_vpc = "Fn::If" in vpc or vpc.get("SubnetIds") not in (None, [], {"Ref": "AWS::NoValue"})
     ignored = tuple(name for name in _IGNORED_SETTINGS if section(settings, name))
     mapping = mapping_from(settings)
-    found.readers.append(Reader(where, source_id, fan_out, mapping, strategy, level, ignored))
+    found.readers.append(
+        Reader(where, source_id, fan_out, mapping, strategy, level, ignored, in_vpc)
+    )
 
 
 def _source_text(template: Template, source: Any) -> str:
@@ -196,11 +209,12 @@ def _function(template: Template, reference: Any) -> dict[str, Any]:
     return resource
 
 
-def _log_level(template: Template, function: dict[str, Any]) -> Any:
-    config = section(function, "Properties", "LoggingConfig")
+def _config(template: Template, function: dict[str, Any], name: str) -> dict[str, Any]:
+    """Returns a group of the function's settings, including those of SAM's ``Globals``."""
+    config = section(function, "Properties", name)
     if function.get("Type") == _SAM_FUNCTION:
-        config = section(template.document, "Globals", "Function", "LoggingConfig") | config
-    return template.evaluate(config.get("ApplicationLogLevel"))
+        config = section(template.document, "Globals", "Function", name) | config
+    return config
 
 
 # --- an account -------------------------------------------------------------------------------
@@ -220,20 +234,23 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
         response = clients("kinesis").describe_stream_summary(StreamARN=mappings[0].stream_arn)
         return response["StreamDescriptionSummary"].get("RecordDistributionStrategy")
 
-    def log_level(function: str) -> Any:
-        configuration = read_optional(
+    def configuration(function: str) -> Any:
+        return read_optional(
             found.notes,
-            f"{function}: log level not checked",
+            f"{function}: log level and VPC not checked",
             None,
             lambda: clients("lambda").get_function_configuration(FunctionName=function),
         )
-        return section(configuration, "LoggingConfig").get("ApplicationLogLevel")
 
     strategy = read_optional(found.notes, "record distribution not checked", None, distribution)
     for each in mappings:
         where, fan_out = f"{each.function} ({each.uuid})", each.consumer is not None
-        level = log_level(each.function)
-        found.readers.append(Reader(where, each.source_arn, fan_out, each, strategy, level))
+        function = configuration(each.function)
+        level = section(function, "LoggingConfig").get("ApplicationLogLevel")
+        in_vpc = bool(section(function, "VpcConfig").get("SubnetIds"))
+        found.readers.append(
+            Reader(where, each.source_arn, fan_out, each, strategy, level, in_vpc=in_vpc)
+        )
     return found
 
 

@@ -12,11 +12,13 @@ from pathlib import Path
 from shardlane.errors import ShardlaneError
 from shardlane_cli.aws import account, add_account
 from shardlane_cli.event_sources import exported_services
-from shardlane_cli.files import InputError, read_text
+from shardlane_cli.files import InputError, decode, read_bytes, read_text
 from shardlane_cli.inspected import Inspected, inspect_stream, inspect_template
 from shardlane_cli.lint_rules import RULES, WARNINGS, LintFinding, lint
-from shardlane_cli.template import parse_template
+from shardlane_cli.lint_terraform import inspect_plan
+from shardlane_cli.template import parse_document, parse_template, template_of
 from shardlane_cli.terminal import counted, whole_number, wrapped
+from shardlane_cli.terraform_plan import HOW_TO_EXPORT, Plan, is_other_terraform_file, is_plan
 from shardlane_cli.text import printable
 
 
@@ -31,8 +33,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "template",
         nargs="?",
         metavar="TEMPLATE",
-        help="CloudFormation or SAM template (JSON or YAML), a cdk.out folder, or - for standard "
-        "input",
+        help="CloudFormation or SAM template (JSON or YAML), a cdk.out folder, the output of "
+        "`terraform show -json`, or - for standard input",
     )
     add("--stream", metavar="STREAM", help="check the deployed mappings of a stream (name or ARN)")
     add(
@@ -100,18 +102,33 @@ def _inspect(given: argparse.Namespace) -> dict[str, Inspected]:
         with account(given) as clients:
             return {"": inspect_stream(clients, given.stream)}
     path = Path(given.template)
-    files = {"": path}
-    if path.is_dir():
-        found = sorted([*path.glob("*.template.json"), *path.glob("assembly-*/**/*.template.json")])
-        files = {f"{each.relative_to(path)}: ": each for each in found}
+    if not path.is_dir():
+        return {"": _inspect_file(str(path))}
+    found = sorted([*path.glob("*.template.json"), *path.glob("assembly-*/**/*.template.json")])
+    files = {f"{each.relative_to(path)}: ": each for each in found}
     if not files:
         problem = "the folder has no *.template.json file; specify a template or a cdk.out folder"
-        raise InputError(path, problem)
+        raise InputError(path, HOW_TO_EXPORT if any(path.glob("*.tf")) else problem)
     templates = {
         prefix: parse_template(read_text(file), str(file)) for prefix, file in files.items()
     }
     exports = exported_services(templates.values())
     return {prefix: inspect_template(each, exports) for prefix, each in templates.items()}
+
+
+def _inspect_file(path: str) -> Inspected:
+    data = read_bytes(path)
+    try:
+        text = decode(data, path)
+        document = parse_document(text, path)
+        template = None if is_plan(document) else template_of(document, path, text)
+    except InputError as error:
+        if is_other_terraform_file(data):
+            raise InputError(path, f"not a template or a JSON plan; {HOW_TO_EXPORT}") from error
+        raise
+    if template is None:
+        return inspect_plan(Plan(document, path))
+    return inspect_template(template, exported_services([template]))
 
 
 def _describe(finding: LintFinding) -> str:

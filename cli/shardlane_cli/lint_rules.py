@@ -19,6 +19,7 @@ from shardlane_cli.template import section
 
 MAX_READS_PER_S = 5
 """Per shard, shared by all polling readers. A standard mapping polls at least once per second."""
+MIN_RETRIES = 2
 MAX_EVENT_BYTES = 6 * 1024 * 1024
 ENVELOPE_BYTES = 564
 """The size of a record in a Lambda event, excluding its data."""
@@ -39,7 +40,14 @@ class Rule(NamedTuple):
     fix: str
 
 
-WARNINGS = ("auto-distribution", "log-level", "ignored-settings", "alarm-without-dimensions")
+WARNINGS = (
+    "few-retries",
+    "vpc",
+    "auto-distribution",
+    "log-level",
+    "ignored-settings",
+    "alarm-without-dimensions",
+)
 """These rules fail the check only with ``--strict``, so that an upgrade does not fail a build."""
 RULES = {
     "endless-retries": Rule(
@@ -77,6 +85,17 @@ RULES = {
         "A Lambda event is limited to 6 MB, including base64 encoding, so batches never reach the "
         "configured size.",
         "Lower BatchSize, or pass your actual record size with --record-bytes.",
+    ),
+    "few-retries": Rule(
+        "A timeout fails the whole batch, and KeyedBatchProcessor needs two timeouts to identify a "
+        "record that hangs. Lambda can discard the batch before that, with its healthy records.",
+        f"Set MaximumRetryAttempts to at least {MIN_RETRIES}, and preferably 10 or more.",
+    ),
+    "vpc": Rule(
+        "A function with a parking table reads it under every failure policy, so it handles no "
+        "record unless it can reach DynamoDB.",
+        "Give the subnets a DynamoDB gateway endpoint or a route to a NAT gateway. If they have "
+        "one, or the function has no parking table, acknowledge this rule.",
     ),
     "auto-distribution": Rule(
         "Kinesis spreads the records of one partition key over several shards, so no consumer can "
@@ -145,14 +164,29 @@ def lint(
         for metric in _metrics_without_dimensions(alarm)
     ]
     return [
-        LintFinding(", ".join(names), rule, problem, *RULES[rule], _reason(inspected, names, rule))
+        LintFinding(
+            ", ".join(names),
+            rule,
+            _renamed(inspected, problem),
+            RULES[rule].reason,
+            _renamed(inspected, RULES[rule].fix),
+            _reason(inspected, names, rule),
+        )
         for names, rule, problem in problems
     ]
 
 
+def _renamed(inspected: Inspected, text: str) -> str:
+    for name, replacement in inspected.setting_names.items():
+        text = text.replace(name, replacement)
+    return text
+
+
 def _reason(inspected: Inspected, names: list[str], rule: str) -> str | None:
     """A finding about several resources is acknowledged only if each of them gives a reason."""
-    given = [inspected.acknowledged.get(name.partition(".")[0], {}).get(rule) for name in names]
+    # A SAM event, named Function.Events.Event, uses its function's reasons.
+    owners = [name if name in inspected.acknowledged else name.partition(".")[0] for name in names]
+    given = [inspected.acknowledged.get(name, {}).get(rule) for name in owners]
     reasons = [each.strip() if isinstance(each, str) else "" for each in given]
     return "; ".join(dict.fromkeys(reasons)) if all(reasons) else None
 
@@ -177,6 +211,10 @@ def _mapping_problems(reader: Reader, record_bytes: int) -> Iterator[tuple[str, 
     if mapping.batch_size is not UNKNOWN and mapping.batch_size > fitting:
         capacity = f"an event holds only {fitting} records of {record_bytes:,} bytes"
         yield "batch-over-6mb", f"BatchSize is {mapping.batch_size}, but {capacity}"
+    if mapping.retries in range(MIN_RETRIES):
+        yield "few-retries", f"MaximumRetryAttempts is {mapping.retries}"
+    if reader.in_vpc:
+        yield "vpc", "the function is in a VPC, which needs a route to DynamoDB"
     if reader.distribution == "AUTO":
         yield "auto-distribution", "the stream's RecordDistributionStrategy is AUTO"
     if reader.log_level in ("WARN", "ERROR", "FATAL"):

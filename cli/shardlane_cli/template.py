@@ -42,10 +42,16 @@ TemplateLoader.add_constructor("tag:yaml.org,2002:timestamp", TemplateLoader.con
 
 def parse_template(text: str, path: str) -> Template:
     """Parses JSON or YAML. Raises ``InputError`` if it is not a template."""
+    return template_of(parse_document(text, path), path, text)
+
+
+def parse_document(text: str, path: str) -> Any:
     if text.lstrip().startswith("{"):
-        document = parse_json(text, path)
-    else:
-        document = parse_yaml(text, path, loader=TemplateLoader)
+        return parse_json(text, path)
+    return parse_yaml(text, path, loader=TemplateLoader)
+
+
+def template_of(document: Any, path: str, text: str) -> Template:
     fields = section(document)
     if isinstance(fields.get("Resources"), dict):
         return Template(fields, path, text)

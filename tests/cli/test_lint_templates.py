@@ -241,3 +241,25 @@ def test_deployed_alarms_are_checked_if_the_role_allows_it(credentials, monkeypa
     output = capsys.readouterr().out
     assert "late: the metric AWS/Lambda IteratorAge has no dimensions" in output
     assert "note: alarms not checked" in output
+
+
+@pytest.mark.parametrize(("retries", "warned"), [(0, True), ("1", True), (2, False)])
+def test_fewer_than_two_retries_get_a_warning(lint, retries, warned):
+    status, findings, remarks = lint({"M": mapping(MaximumRetryAttempts=retries)})
+    assert (status, findings, "[few-retries]" in remarks) == (0, [], warned)
+
+
+@pytest.mark.parametrize(
+    ("config", "warned"),
+    [
+        ({"SubnetIds": [{"Ref": "Subnet"}]}, True),
+        ({"Fn::If": ["Private", {"SubnetIds": ["a"]}, {"Ref": "AWS::NoValue"}]}, True),
+        ({"SubnetIds": []}, False),
+        ({"Ref": "AWS::NoValue"}, False),
+    ],
+)
+def test_a_function_in_a_vpc_gets_a_warning(lint, config, warned):
+    function = resource("Lambda::Function", VpcConfig=config)
+    resources = {"F": function, "M": mapping(FunctionName={"Ref": "F"}), "S": sam()}
+    status, _, remarks = lint(resources, Globals={"Function": {"VpcConfig": config}})
+    assert (status, remarks.count("[vpc]")) == (0, 2 * warned)
