@@ -8,7 +8,7 @@ COPY pyproject.toml README.md LICENSE /build/
 COPY layers/shardlane/python/shardlane /build/layers/shardlane/python/shardlane
 COPY cli/shardlane_cli /build/cli/shardlane_cli
 COPY stacks/constructs /build/stacks/constructs
-RUN pip install --no-cache-dir "/build[cli]" && rm -rf /build
+RUN pip install --no-cache-dir "/build[cli,prometheus]" && rm -rf /build
 COPY ${HANDLERS} /app/
 
 # The task's file system is read-only.

@@ -3,7 +3,7 @@ no others."""
 
 from __future__ import annotations
 
-from aws_cdk import Acknowledgment, App, Validations
+from aws_cdk import Acknowledgment, App, Stack, Validations
 
 PINNED_RUNTIME = "The runtime is pinned and is upgraded deliberately, together with the tests."
 IS_THE_DLQ = "The on-failure queue is itself the dead-letter queue of the event source mapping."
@@ -53,6 +53,23 @@ FROM_ECR = Acknowledgment(
     reason="ecr:GetAuthorizationToken does not support resource-level permissions.",
 )
 """Applies only to the role that pulls the worker's image."""
+
+
+def any_registration(stack: Stack, arn: str) -> Acknowledgment:
+    """Accepts the wildcard in a stream consumer's ARN, written as cdk-nag reports it."""
+    return Acknowledgment(
+        id=f"AwsSolutions::AwsSolutions-IAM5[Resource::{_flattened(stack.resolve(arn))}]",
+        reason="The wildcard matches only the creation time of one named stream consumer.",
+    )
+
+
+def _flattened(value: object) -> str:
+    match value:
+        case {"Fn::Join": [str(separator), list(parts)]}:
+            return separator.join(map(_flattened, parts))
+        case {"Fn::GetAtt": [resource, attribute]}:
+            return f"<{resource}.{attribute}>"
+    return str(value)
 
 
 def acknowledge(app: App) -> None:

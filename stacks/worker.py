@@ -15,7 +15,7 @@ from aws_cdk import aws_iam as iam
 from aws_cdk import aws_logs as logs
 from constructs import Construct
 
-from stacks.acknowledged import FROM_ECR
+from stacks.acknowledged import FROM_ECR, any_registration
 from stacks.constructs import LotPart
 from stacks.constructs.function import retain_days
 from stacks.constructs.stream_source import READ_CONSUMER, READ_STREAM
@@ -35,6 +35,11 @@ HOLD_LEASES = [
     "dynamodb:UpdateItem",
 ]
 FIND_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:ListStreamConsumers"]
+# The image has no curl. Unlike urllib, http.client ignores proxy variables.
+GET_HEALTH = (
+    "import http.client, sys; c = http.client.HTTPConnection('127.0.0.1', {port}, timeout=15); "
+    "c.request('GET', '/health'); r = c.getresponse(); print(r.read()); sys.exit(r.status != 200)"
+)
 NOT_ROOT = "65532:65532"
 RESERVE_S = 15
 """Between the end of the drain and the container's end: final checkpoints and releases."""
@@ -109,18 +114,25 @@ class Worker(Construct):
             readonly_root_filesystem=True,
             # SIGTERM, then this long to drain and to hand the shards over, then SIGKILL.
             stop_timeout=Duration.seconds(worker.stop_timeout_s),
-            # That the process runs; that it gets on is for the alarms to say.
-            health_check=ecs.HealthCheck(
-                command=["CMD", "python", "-c", "import os; os.kill(1, 0)"],
-                interval=Duration.seconds(30),
-                retries=3,
-                start_period=Duration.seconds(30),
-            ),
+            health_check=self._health_check(),
             logging=ecs.LogDrivers.aws_logs(
                 stream_prefix="worker", log_group=self._log_group("Logs")
             ),
         )
         return task
+
+    def _health_check(self) -> ecs.HealthCheck:
+        """ECS runs the check inside the container, so the status port stays on loopback."""
+        port = self._worker.status_port
+        probe = GET_HEALTH.format(port=port) if port else "import os; os.kill(1, 0)"
+        return ecs.HealthCheck(
+            command=["CMD", "python", "-c", probe],
+            interval=Duration.seconds(30),
+            # The check shares a fraction of a vCPU with a worker that can be busy.
+            timeout=Duration.seconds(20),
+            retries=3,
+            start_period=Duration.seconds(120),
+        )
 
     def _image(self, sources: Path) -> ecs.ContainerImage:
         """Built only when that is asked for, and then when it is deployed: synthesis needs no
@@ -135,7 +147,8 @@ class Worker(Construct):
                 # Left out, it would be that of the machine that deploys.
                 platform=platform.LINUX_ARM64 if arm64 else platform.LINUX_AMD64,
                 exclude=["*", "!deploy", "!layers", "!cli", "!stacks", "!examples",
-                         "!pyproject.toml", "!README.md", "!LICENSE", "**/__pycache__"],
+                         "!pyproject.toml", "!README.md", "!LICENSE", "**/__pycache__",
+                         "deploy/terraform", "examples/terraform", "examples/sam"],
             )  # fmt: skip
         found = _ECR.fullmatch(image)
         if found is None:
@@ -157,7 +170,8 @@ class Worker(Construct):
         if worker.source == "efo":
             source = f"efo:{self._orders.for_boto3.stream_consumer_name}"
         return [
-            self._orders.stream.stream_name,
+            # A name would refer to the task's own account.
+            self._settings.stream_arn or self._orders.stream.stream_name,
             *("--handler", worker.handler),
             *("--source", source),
             *("--workers", str(worker.workers)),
@@ -168,6 +182,7 @@ class Worker(Construct):
             *("--on-failure", self._settings.policy),
             *("--consumer", self._part.consumer),
             *("--parking-table", self._part.lot.table.table_name),
+            *(("--status-port", str(worker.status_port)) if worker.status_port else ()),
             "--metrics",
             "--quiet",
         ]
@@ -176,9 +191,15 @@ class Worker(Construct):
         stream, consumer = self._orders.stream, self._orders.for_boto3
         statements = [(READ_STREAM, stream.stream_arn), (HOLD_LEASES, self._leases.table_arn)]
         if self._worker.source == "efo":
+            # Kinesis authorizes a lookup by name on the ARN without its timestamp, and a consumer
+            # that is registered again has a new timestamp.
+            named = f"{stream.stream_arn}/consumer/{consumer.stream_consumer_name}"
+            Validations.of(role).acknowledge(any_registration(Stack.of(self), f"{named}:*"))
             statements += [
                 (FIND_CONSUMER, stream.stream_arn),
                 (READ_CONSUMER, consumer.stream_consumer_arn),
+                (READ_CONSUMER, named),
+                (READ_CONSUMER, f"{named}:*"),
             ]
         for actions, arn in statements:
             iam.Grant.add_to_principal(grantee=role, actions=actions, resource_arns=[arn])

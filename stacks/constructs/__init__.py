@@ -5,7 +5,8 @@ The package requires shardlane's ``cdk`` extra. Only the names in ``__all__`` ar
 
 from __future__ import annotations
 
-from .alarms import AlarmProps, AlarmTopic, ConsumerAlarms, StreamAlarms
+from .alarm_topic import AlarmTopic
+from .alarms import AlarmProps, ConsumerAlarms, StreamAlarms
 from .dashboard import ConsumerDashboard
 from .keyed_consumer import KeyedConsumer
 from .layer import ShardlaneLayer

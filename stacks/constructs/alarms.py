@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
-from aws_cdk import Annotations, Aws, CfnCondition, Fn, Stack, Token
+from aws_cdk import Annotations, CfnCondition, Fn, Stack, Token
 from aws_cdk import aws_cloudwatch as cloudwatch
 from aws_cdk import aws_cloudwatch_actions as actions
-from aws_cdk import aws_iam as iam
-from aws_cdk import aws_kms as kms
 from aws_cdk import aws_sns as sns
-from aws_cdk import aws_sns_subscriptions as subscriptions
 from constructs import Construct
 
+from .alarm_topic import AlarmTopic as AlarmTopic
+from .alarm_topic import grant_key_to_alarms
 from .compat import accepts_topic
 from .metrics import Watched, behind_latest, stream_metric, worker_metric
 from .validation import require_integer
@@ -23,45 +23,9 @@ MORE_THAN = cloudwatch.ComparisonOperator.GREATER_THAN_THRESHOLD
 NO_DATA_CHANGES_NOTHING = cloudwatch.TreatMissingData.IGNORE
 LONGEST_SUBSCRIPTION_MIN = 5
 """A fan-out subscription ends after 5 minutes at most, and its consumer opens the next one."""
+LAG_WINDOW_MIN = 5
 STUCK_AFTER_S = 300
 """A worker's checkpoint is written at most once a second while records are settled."""
-
-
-class AlarmTopic(sns.Topic):
-    """An SNS topic that requires TLS and accepts notifications from this account's alarms.
-
-    Args:
-        scope: The parent construct.
-        construct_id: The ID of the construct.
-        email: An email address to subscribe.
-        key: A customer managed KMS key. Its key policy must allow CloudWatch to use it.
-
-    Example:
-        ```python
-        AlarmProps(topic=AlarmTopic(stack, "Alarms", email="oncall@example.com"))
-        ```
-    """
-
-    def __init__(
-        self,
-        scope: Construct,
-        construct_id: str,
-        *,
-        email: str | None = None,
-        key: kms.IKey | None = None,
-    ) -> None:
-        super().__init__(scope, construct_id, enforce_ssl=True, master_key=key)
-        # The TLS statement replaces the default topic policy, which allowed alarms to publish.
-        self.add_to_resource_policy(
-            iam.PolicyStatement(
-                principals=[iam.ServicePrincipal("cloudwatch.amazonaws.com")],
-                actions=["sns:Publish"],
-                resources=[self.topic_arn],
-                conditions={"StringEquals": {"aws:SourceAccount": Aws.ACCOUNT_ID}},
-            )
-        )
-        if email is not None:
-            self.add_subscription(subscriptions.EmailSubscription(email))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,9 +40,11 @@ class AlarmProps:
         silent_after_min: The minutes without polling after which the `dead` alarm fires.
         topic: The topic to notify when an alarm fires or recovers.
         name_prefix: The start of every alarm name. Default: the stack name and a hyphen.
+        lag_window_min: The lag alarms fire after three late minutes within this many, from 3 to
+            1,440. Default: 5, or four of the function's timeouts plus a minute if that is longer.
 
     Raises:
-        ValueError: `parked_keys_threshold` is not a positive integer.
+        ValueError: `parked_keys_threshold` or `lag_window_min` is out of range.
 
     Example:
         ```python
@@ -93,14 +59,42 @@ class AlarmProps:
     silent_after_min: int = 5
     topic: sns.ITopic | None = None
     name_prefix: str | None = None
+    lag_window_min: int | None = None
 
     def __post_init__(self) -> None:
         require_integer("parked_keys_threshold", self.parked_keys_threshold, 1)
+        if self.lag_window_min is not None:
+            require_integer("lag_window_min", self.lag_window_min, 3, 1_440)
 
     @property
     def losing_after_ms(self) -> int:
         """Half of the retention period, in milliseconds."""
         return self.retention_hours * 3_600_000 // 2
+
+
+class _AlarmNames(Construct):
+    """The alarm names of one stack. CloudFormation cannot create two alarms with one name."""
+
+    def __init__(self, scope: Construct, construct_id: str) -> None:
+        super().__init__(scope, construct_id)
+        self._owners: dict[str, Construct] = {}
+
+    @classmethod
+    def of(cls, scope: Construct) -> _AlarmNames:
+        stack, construct_id = Stack.of(scope), "ShardlaneAlarmNames"
+        return cast(
+            _AlarmNames, stack.node.try_find_child(construct_id) or cls(stack, construct_id)
+        )
+
+    def claim(self, name: str, owner: Construct) -> None:
+        first = self._owners.setdefault(name, owner)
+        if first is not owner:
+            raise ValueError(
+                f"alarm names must be unique, got {name!r} from both {first.node.path} and "
+                f"{owner.node.path}. Use another consumer name or AlarmProps(name_prefix=...). For "
+                "a second stream of one function, pass the first KeyedConsumer's `part` as "
+                "`consumer`."
+            )
 
 
 class AlarmGroup(Construct):
@@ -113,6 +107,9 @@ class AlarmGroup(Construct):
         self._subject = subject
         self._props = props
         self.by_name: dict[str, cloudwatch.Alarm] = {}
+        self._names = _AlarmNames.of(self)
+        if props.topic is not None:
+            grant_key_to_alarms(props.topic)
 
     def add(
         self,
@@ -132,10 +129,12 @@ class AlarmGroup(Construct):
         prefix = self._props.name_prefix
         if prefix is None:
             prefix = f"{Stack.of(self).stack_name}-"
+        name = f"{prefix}{self._subject}-{what}"
+        self._names.claim(name, self)
         alarm = self.by_name[what] = cloudwatch.Alarm(
             self,
             what,
-            alarm_name=f"{prefix}{self._subject}-{what}",
+            alarm_name=name,
             alarm_description=f"{self._subject}: {reason}",
             metric=metric,
             threshold=above,
@@ -160,8 +159,13 @@ class AlarmGroup(Construct):
             comparison=cloudwatch.ComparisonOperator.LESS_THAN_THRESHOLD,
         )
 
-    def _lag(self, what: str, lag_ms: cloudwatch.Metric) -> None:
-        # 3 of 5, because the first read of an idle shard can report one very large age.
+    def _lag(self, what: str, lag_ms: cloudwatch.Metric, timeout_s: int = 0) -> None:
+        # Three values, because the first read of an idle shard can report one very large age. A
+        # shard whose calls hang reports one value per timeout, after the invocation has ended, so
+        # the window spans three invocations and the one that is still running.
+        window = self._props.lag_window_min or max(
+            LAG_WINDOW_MIN, math.ceil(4 * timeout_s / 60) + 1
+        )
         late_after_s, losing_ms = self._props.late_after_s, self._props.losing_after_ms
         self.add(
             what,
@@ -169,7 +173,7 @@ class AlarmGroup(Construct):
             f"Processing is more than {late_after_s} seconds behind the stream. Records are lost "
             "if the delay reaches the retention period.",
             above=late_after_s * 1_000,
-            minutes=(3, 5),
+            minutes=(3, window),
         )
         self.add(
             "losing",
@@ -177,7 +181,7 @@ class AlarmGroup(Construct):
             f"Processing is more than {losing_ms // 3_600_000} hours behind the stream, which is "
             "half of the retention period. Increase the retention period now, then find the cause.",
             above=losing_ms,
-            minutes=(3, 5),
+            minutes=(3, window),
         )
 
     def _parking(self, maximum_of: Callable[[str], cloudwatch.Metric]) -> None:
@@ -212,13 +216,16 @@ class ConsumerAlarms(AlarmGroup):
     """Alarms on a Lambda consumer's failures, discarded records, lag and parked keys.
 
     `KeyedConsumer` creates these by default. None of them uses Lambda's `Errors` metric, which
-    does not count partial batch failures.
+    omits partial batch failures and includes the timeouts of keys that are already parked.
 
     Args:
         scope: The parent construct.
         construct_id: The ID of the construct.
         watched: The consumer's metrics.
         props: The thresholds and the notification topic.
+        name: The name in each alarm's name and description. Default: the consumer's name.
+        mapping_only: Omits the alarms on the function and the lot, for a further stream of a
+            function that already has them.
 
     Attributes:
         by_name (dict[str, cloudwatch.Alarm]): The alarms by their short names, such as `failed`.
@@ -230,37 +237,37 @@ class ConsumerAlarms(AlarmGroup):
     """
 
     def __init__(
-        self, scope: Construct, construct_id: str, watched: Watched, props: AlarmProps
+        self,
+        scope: Construct,
+        construct_id: str,
+        watched: Watched,
+        props: AlarmProps,
+        *,
+        name: str | None = None,
+        mapping_only: bool = False,
     ) -> None:
-        super().__init__(scope, construct_id, watched.consumer, props)
+        super().__init__(scope, construct_id, name or watched.consumer, props)
         self._watched = watched
-        self._failed()
-        self._discarded()
-        self._lag("iterator-age", watched.iterator_age())
-        if watched.parks:
-            self._parking(lambda name: watched.of_processor(name, statistic="Maximum"))
+        self._mapping_failures()
+        if not mapping_only:
+            self._function_failures()
+            self._lag("iterator-age", watched.iterator_age(), watched.timeout_s or 0)
+            if watched.parks:
+                self._parking(lambda metric: watched.of_processor(metric, statistic="Maximum"))
         if watched.stream_consumer_name is None:
             self._dead()
         else:
             self._fan_out_if_same_account(watched.stream_name, watched.stream_consumer_name)
 
-    def _failed(self) -> None:
+    def _mapping_failures(self) -> None:
         self.add(
             "failed",
             self._watched.of_mapping("FailedInvokeEventCount"),
-            "Batches failed in 3 of the last 5 minutes. A shard is blocked while Lambda retries "
-            "its batch. Run `shardlane stuck` to find the cause.",
+            "Batches failed or timed out in 3 of the last 5 minutes. A shard is blocked while "
+            "Lambda retries its batch, and a record that hangs costs at least two timeouts. Run "
+            "`shardlane stuck` to find the cause.",
             minutes=(3, 5),
         )
-        self.add(
-            "throttled",
-            self._watched.of_function("Throttles"),
-            "The function was throttled in 3 of the last 5 minutes. Check its reserved "
-            "concurrency and the account's concurrency quota.",
-            minutes=(3, 5),
-        )
-
-    def _discarded(self) -> None:
         self.add(
             "dropped",
             self._watched.of_mapping("DroppedEventCount"),
@@ -273,6 +280,15 @@ class ConsumerAlarms(AlarmGroup):
             "Lambda discarded records at the retry or age limit, and later records with the same "
             "keys can overtake them. Redrive them from the on-failure destination before they "
             "expire.",
+        )
+
+    def _function_failures(self) -> None:
+        self.add(
+            "throttled",
+            self._watched.of_function("Throttles"),
+            "The function was throttled in 3 of the last 5 minutes. Check its reserved "
+            "concurrency and the account's concurrency quota.",
+            minutes=(3, 5),
         )
         self.add(
             "destination",

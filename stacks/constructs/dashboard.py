@@ -95,7 +95,7 @@ class ConsumerDashboard(SectionedDashboard):
         if not isinstance(consumer, KeyedConsumer):
             raise TypeError(f"consumer must be a KeyedConsumer, got {consumer!r}")
         stack, watched = Stack.of(scope), consumer.watched
-        label = watched.consumer.replace(".", "_")  # A dashboard name cannot contain periods.
+        label = consumer.name.replace(".", "_")  # A dashboard name cannot contain periods.
         super().__init__(
             scope,
             construct_id,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, cast
 
 from aws_cdk import Annotations, Stack
@@ -12,11 +13,13 @@ from aws_cdk import aws_sqs as sqs
 from constructs import Construct
 
 from .alarms import AlarmProps, ConsumerAlarms
-from .mapping_props import MIN_RECOMMENDED_PARK_RETRIES, MappingProps, Policy
+from .function_checks import check_target, timeout_s_of, warnings_about
+from .mapping_props import MappingProps
 from .metrics import Watched
 from .on_failure import OnFailureQueue, arn_of, grant_delivery
 from .parking_lot import LotPart, ParkingLot
 from .redrive_schedule import MAX_INTERVAL_MIN, RedriveSchedule
+from .shared_function import Member, SharedFunction
 from .stream_source import StreamSource
 from .validation import require_integer
 
@@ -27,6 +30,9 @@ class KeyedConsumer(Construct):
     The construct also creates the parking lot, the redrive schedule, the on-failure queue, the
     permissions and the alarms. They exist under every policy, so changing the policy deletes
     nothing. It does not add shardlane to the function: use `ShardlaneLayer` for that.
+
+    A function has one policy and one lot. To connect a second stream to it, pass the first
+    construct's `part` as `consumer`.
 
     Args:
         scope: The parent construct.
@@ -49,12 +55,15 @@ class KeyedConsumer(Construct):
         props (MappingProps): The mapping's settings.
         source (StreamSource): The `stream`, its fan-out `consumer` if any, and the source `arn`.
         part (LotPart): The consumer's part of the parking lot.
+        name (str): The name in the alarms and the dashboard. It is the consumer's name, followed
+            by the construct's ID for a further stream whose alarms would have the same names.
         on_failure (sqs.IQueue | s3.IBucket): The on-failure destination.
         alarms (ConsumerAlarms | None): The alarms.
         watched (Watched): The metrics, for your own alarms and dashboards.
 
     Raises:
-        ValueError: An argument is invalid, or `adopts` would replace the existing mapping.
+        ValueError: An argument is invalid, `adopts` would replace the existing mapping, or another
+            consumer in the stack has the same alarm names.
         TypeError: `source` is not a stream or a stream consumer.
 
     Example:
@@ -82,12 +91,18 @@ class KeyedConsumer(Construct):
         super().__init__(scope, construct_id)
         self.props = mapping or MappingProps()
         self.source = StreamSource.of(source)
+        check_target(Stack.of(self), function)
         self.latency_metric = latency_metric
         self.part = consumer if isinstance(consumer, LotPart) else _own_lot(self, consumer)
         self.on_failure = on_failure or OnFailureQueue(self, "OnFailure")
         self.mapping = self._adopted(function, adopts) if adopts else self._created(function)
         self._configure(cast(lambda_.CfnEventSourceMapping, self.mapping.node.default_child))
         self._grant(function)
+        self.watched = self._metrics(function)
+        self._shared = SharedFunction.of(function)
+        self.name = self.part.consumer
+        self.alarms = self._create_alarms(alarms) if alarms else None
+        self._shared.members.append(Member(self, self.part, self.props, alarms))
         if isinstance(function, lambda_.Function):
             for name, value in self.environment.items():
                 function.add_environment(name, value)
@@ -99,22 +114,17 @@ class KeyedConsumer(Construct):
             source_arn=self.source.arn,
             every_min=redrive_every_min,
         )
-        stream, fan_out = self.source.stream, self.source.consumer
-        self.watched = Watched(
-            function_name=function.function_name,
-            mapping_id=self.mapping_id,
-            consumer=self.part.consumer,
-            stream_name=stream.stream_name,
-            stream_consumer_name=fan_out.stream_consumer_name if fan_out else None,
-            stream_account=stream.env.account,
-        )
-        self.alarms = ConsumerAlarms(self, "Alarms", self.watched, alarms) if alarms else None
-        self._warn_about_limits(function)
+        for warning_id, text in warnings_about(function, self.props):
+            Annotations.of(self).add_warning_v2(warning_id, text)
 
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables that the function needs."""
-        variables = {"FAILURE_POLICY": self.props.policy.value, **self.part.environment}
+        variables = {
+            "FAILURE_POLICY": self.props.policy.value,
+            **self.part.environment,
+            "REDRIVE_BATCH_SIZE": str(self._shared.redrive_batch_size),
+        }
         return variables | ({"LATENCY_METRIC": "true"} if self.latency_metric else {})
 
     @property
@@ -184,20 +194,26 @@ class KeyedConsumer(Construct):
         ):
             grant.apply_before(self.mapping)
 
-    def _warn_about_limits(self, function: lambda_.IFunction) -> None:
-        warn = Annotations.of(self).add_warning_v2
-        if self.props.policy is Policy.PARK and self.props.retries < MIN_RECOMMENDED_PARK_RETRIES:
-            warn(
-                "shardlane:few-retries",
-                f"retry_attempts is {self.props.retries}, so Lambda can discard records in an "
-                f"outage of less than an hour. Use at least {MIN_RECOMMENDED_PARK_RETRIES}.",
-            )
-        if getattr(function.node.default_child, "reserved_concurrent_executions", None) == 1:
-            warn(
-                "shardlane:reserved-concurrency",
-                "reserved_concurrent_executions is 1, so batches and scheduled redrives throttle "
-                "each other. Use at least 2.",
-            )
+    def _metrics(self, function: lambda_.IFunction) -> Watched:
+        stream, fan_out = self.source.stream, self.source.consumer
+        return Watched(
+            function_name=function.function_name,
+            mapping_id=self.mapping_id,
+            consumer=self.part.consumer,
+            stream_name=stream.stream_name,
+            stream_consumer_name=fan_out.stream_consumer_name if fan_out else None,
+            stream_account=stream.env.account,
+            timeout_s=timeout_s_of(function),
+        )
+
+    def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
+        """A further stream gets its own alarm names, and does not repeat identical alarms."""
+        earlier = self._shared.alarms_named_like(self.part, props)
+        if earlier:
+            self.name += "-" + re.sub(r"[^A-Za-z0-9_-]", "_", self.node.id)
+        return ConsumerAlarms(
+            self, "Alarms", self.watched, props, name=self.name, mapping_only=props in earlier
+        )
 
 
 def _own_lot(scope: Construct, consumer: str) -> LotPart:

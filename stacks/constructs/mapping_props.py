@@ -66,14 +66,14 @@ class MappingProps(MappingSettings):
 
     Attributes:
         policy (Policy): What happens to a record that keeps failing. Default: `PARK`.
-        batch_size (int): The maximum records per batch, 1 to 10,000. Default: 100.
+        batch_size (int): The maximum records per batch or redrive, 1 to 10,000. Default: 100.
         batching_window_s (int): How long Lambda waits to fill a batch, 0 to 300. Default: 0.
         parallelization_factor (int): Concurrent batches per shard, 1 to 10. Default: 1.
         starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`.
             CloudFormation cannot change it on an existing mapping.
         starting_timestamp_s (int): The start time for `AT_TIMESTAMP`, in Unix seconds.
         retry_attempts (int): With `PARK`, 100 to 10,000 (default 2,000; a warning below 250).
-            Otherwise 0 to 10,000 (default 10).
+            Otherwise 0 to 10,000 (default 10; a warning below 2).
         max_record_age_s (int): With `PARK`, -1 (unlimited). Otherwise 60 to 604,800
             (default 3,600).
         bisect_on_error (bool): Whether Lambda splits a failed batch. This isolates a record that

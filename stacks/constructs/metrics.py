@@ -81,6 +81,7 @@ class Watched:
         stream_consumer_name: The name of the enhanced fan-out consumer, if there is one.
         stream_account: The account that owns the stream. Default: the stack's account.
         parks: Whether `ConsumerAlarms` includes the alarms on parked keys.
+        timeout_s: The function's timeout, if it is known.
 
     Example:
         ```python
@@ -96,6 +97,7 @@ class Watched:
     stream_consumer_name: str | None = None
     stream_account: str | None = None
     parks: bool = True
+    timeout_s: int | None = None
 
     @property
     def _unqualified_name(self) -> str:

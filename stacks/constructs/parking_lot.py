@@ -101,7 +101,7 @@ class ParkingLot(Construct, SeparateGrants):
     def part(self, consumer: str) -> LotPart:
         """Returns one consumer's part of the lot.
 
-        Give each mapping a unique name. Mappings that share a name block each other's keys.
+        Give each function a unique name. Functions that share a name redrive each other's records.
         """
         return LotPart(self, consumer)
 

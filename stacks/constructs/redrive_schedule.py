@@ -42,6 +42,16 @@ class RedriveSchedule(events.Rule):
                 )
             ],
         )
+        # The CDK omits the permission if it cannot tell that an import is in the stack's account.
+        if not any(isinstance(each, lambda_.CfnPermission) for each in self.node.children):
+            lambda_.CfnPermission(
+                self,
+                "Permission",
+                action="lambda:InvokeFunction",
+                function_name=function.function_arn,
+                principal="events.amazonaws.com",
+                source_arn=self.rule_arn,
+            )
         Aspects.of(self).add(_NoAsyncRetries(function), priority=AspectPriority.MUTATING)
 
 

@@ -26,8 +26,11 @@ def synthesize_user_app(folder, release):
             handler="index.handler",
         )
         ours.KeyedConsumer(stack, name, function=function, **arguments)
+        return function
 
-    connect("Plain", source=stream, consumer="plain")
+    shared = connect("Plain", source=stream, consumer="plain")
+    refunds = aws_kinesis.Stream(stack, "Refunds")
+    ours.KeyedConsumer(stack, "Second", function=shared, source=refunds, consumer="second")
     options = {"with_bucket": True} if release == "1cff22f" else {}
     lot = ours.ParkingLot(stack, "Lot", removal_policy=RemovalPolicy.DESTROY, **options)
     connect(

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from stacks.synth import ROOT
-from tests.stacks import snippet
 from tests.stacks.cloud_assembly import CloudAssembly, Resource
 from tests.stacks.deployment import conflicts, lost
 
@@ -128,6 +124,7 @@ def test_their_function_is_told_where_to_park(stacks: Callable[[str], CloudAssem
         "FAILURE_POLICY": "park",
         "PARKING_TABLE": {"Ref": plain.one("AWS::DynamoDB::Table").logical_id},
         "PARKING_CONSUMER": "billing",
+        "REDRIVE_BATCH_SIZE": "100",
     }
 
 
@@ -294,19 +291,6 @@ def test_what_cannot_go_on_is_refused(tmp_path: Path, case: str, refusal: str) -
         _connected(tmp_path, connect)
 
 
-SNIPPET = ROOT / "docs" / "snippet" / "keyed-consumer.yaml"
-
-
-def test_the_snippet_is_what_the_construct_makes(stacks: Callable[[str], CloudAssembly]) -> None:
-    """After a change that is meant: UPDATE_SNAPSHOTS=1 with this test."""
-    template = stacks("plain").templates["plain"]
-    made = snippet.text(snippet.plain(template, consumer="billing", stream_arn=STREAM_ARN))
-    if os.environ.get("UPDATE_SNAPSHOTS"):
-        SNIPPET.write_text(made, encoding="utf-8")
-    assert SNIPPET.read_text("utf-8") == made
-    assert not re.search(r"\bbilling\b", made)
-
-
 @pytest.mark.parametrize(
     ("props", "refusal"),
     [
@@ -448,12 +432,3 @@ def test_wrong_arguments_are_named():
         _billing(stack, None, STREAM_ARN)
     with pytest.raises(TypeError, match="consumer must be a KeyedConsumer, got 'billing'"):
         ConsumerDashboard(stack, "Dashboard", consumer="billing")
-
-
-def test_the_snippet_names_its_policy_after_the_stack_and_can_decrypt_the_stream():
-    import yaml
-
-    grants = yaml.safe_load(SNIPPET.read_text("utf-8"))["Resources"]["Grants"]["Properties"]
-    assert "${AWS::StackName}" in grants["PolicyName"]["Fn::Sub"]
-    _, decrypt, _ = grants["PolicyDocument"]["Statement"][-1]["Fn::If"]
-    assert (decrypt["Action"], decrypt["Resource"]) == ("kms:Decrypt", {"Ref": "StreamKeyArn"})

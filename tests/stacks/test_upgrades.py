@@ -29,6 +29,7 @@ STAGES = {
         "tags": {"team": "orders"},
     },
     "1c19683": OTHERWISE,
+    "7946ff8": OTHERWISE,
 }
 VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
 """Any change to these creates a new version."""
@@ -64,10 +65,13 @@ def test_a_users_app_keeps_every_table_bucket_queue_and_mapping(released, releas
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_users_functions_keep_their_variables(released, release):
     before, after = (
-        [each.properties["Environment"] for each in app.of_type("AWS::Lambda::Function")]
+        [
+            each.properties["Environment"]["Variables"]
+            for each in app.of_type("AWS::Lambda::Function")
+        ]
         for app in (released(release, "user"), released(release, "upgraded-user"))
     )
-    assert after == before
+    assert after == [each | {"REDRIVE_BATCH_SIZE": "100"} for each in before]
 
 
 def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
@@ -86,10 +90,15 @@ def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
         assert table.properties["PointInTimeRecoverySpecification"]["PointInTimeRecoveryEnabled"]
 
 
-def test_a_single_stack_stage_replaces_only_its_dashboard(released, otherwise):
-    before = released("1c19683", "stage")
+@pytest.mark.parametrize(
+    ("release", "expected"), [("1c19683", {"AWS::CloudWatch::Dashboard"}), ("7946ff8", set())]
+)
+def test_a_single_stack_stage_replaces_at_most_its_dashboard(
+    released, otherwise, release, expected
+):
+    before = released(release, "stage")
     types = {each.type for each in replaced(before, otherwise)}
-    assert types - VERSIONED == {"AWS::CloudWatch::Dashboard"}
+    assert types - VERSIONED == expected
     assert conflicts(before, otherwise) == []
     assert set(before.outputs) == set(otherwise.outputs)
 

@@ -5,9 +5,14 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import subprocess
+import sys
+import threading
 from collections.abc import Iterable
 from contextlib import redirect_stdout
 from dataclasses import fields, replace
+from fnmatch import fnmatchcase
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 import pytest
@@ -26,6 +31,7 @@ TASK = "AWS::ECS::TaskDefinition"
 STACK = "shardlane-test"
 APPLICATION = f"{STACK}-worker"
 STREAM = "order-events"
+STREAM_ARN = f"arn:aws:kinesis:eu-west-1:444455556666:stream/{STREAM}"
 SHARD = ShardStats(
     shard_id="shardId-000000000000",
     lag_ms=20.0,
@@ -83,6 +89,38 @@ def test_it_drains_before_it_is_killed(otherwise: CloudAssembly) -> None:
     assert command(otherwise).drain <= deployed["StopTimeout"] - 15
 
 
+def test_the_role_may_find_and_read_only_its_own_stream_consumer(otherwise):
+    role, _ = otherwise.follow(otherwise.one(TASK).properties["TaskRoleArn"])
+    statements = otherwise.resolved(otherwise.statements(role))
+
+    def allowed(action, arn):
+        resources = [each["Resource"] for each in statements if action in each["Action"]]
+        patterns = [p for each in resources for p in ([each] if isinstance(each, str) else each)]
+        return any(fnmatchcase(arn, pattern) for pattern in patterns)
+
+    named = otherwise.resolved(otherwise.outputs["Boto3EfoConsumerArn"]).rpartition(":")[0]
+    assert allowed("kinesis:DescribeStreamConsumer", named)
+    assert allowed("kinesis:SubscribeToShard", f"{named}:1790000000")
+    assert not allowed("kinesis:SubscribeToShard", f"{named}-other:1790000000")
+
+
+@pytest.mark.parametrize(("status", "exit_code"), [(200, 0), (503, 1)])
+def test_the_health_check_follows_the_status_port(otherwise, status, exit_code):
+    class Health(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(status if self.path == "/health" else 404)
+            self.end_headers()
+
+    *_, probe = container(otherwise)["HealthCheck"]["Command"]
+    port = str(command(otherwise).status_port)
+    assert port in probe
+    with HTTPServer(("127.0.0.1", 0), Health) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        probe = probe.replace(port, str(server.server_port))
+        done = subprocess.run([sys.executable, "-c", probe], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (exit_code, b"")
+
+
 def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
     group = otherwise.one("AWS::EC2::SecurityGroup").properties
     assert "SecurityGroupIngress" not in group
@@ -93,7 +131,7 @@ def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
 
 def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesized) -> None:
     """Synthesis stages the files and builds nothing: no Docker runs here."""
-    built = synthesized({"worker": {"image": "built"}})
+    built = synthesized({"worker": {"image": "built", "status_port": 0}, "stream_arn": STREAM_ARN})
     assert container(built)["Image"]
     (image,) = json.loads((built.folder / f"{STACK}.assets.json").read_text("utf-8"))[
         "dockerImages"
@@ -108,6 +146,9 @@ def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesiz
     given = command(built)
     lot = built.resolved(built.outputs["ParkingTableName"])
     assert (given.on_failure, given.parking_table, given.source) == ("park", lot, "polling")
+    assert given.stream == STREAM_ARN
+    assert "--status-port" not in container(built)["Command"]
+    assert "/health" not in str(container(built)["HealthCheck"])
 
 
 START_MS = 1_780_000_020_000.0
@@ -175,7 +216,7 @@ def test_a_worker_that_is_well_raises_nothing(what: str, alarms: dict[str, Alarm
     assert states[-1] == "OK"
 
 
-NOT_SHOWN = {"BytesRead", "LeasesTaken", "Checkpoints"}
+NOT_SHOWN = {"BytesRead", "LeasesTaken", "Checkpoints", "RecordsRecovered"}
 BUSY = Stats(
     counters=Counters(**{each.name: 7 for each in fields(Counters)}),
     shards=(replace(SHARD, behind_ms=1, unsettled=1, checkpoint_age_ms=1.0, stall_reason="a"),),

@@ -1,0 +1,219 @@
+"""Functions with several streams, and the mistakes that synthesis reports."""
+
+import json
+
+import pytest
+from aws_cdk import (
+    App,
+    Duration,
+    Environment,
+    Stack,
+    aws_ec2,
+    aws_iam,
+    aws_kinesis,
+    aws_kms,
+    aws_lambda,
+    aws_sns,
+)
+
+from shardlane_lab.dashboard import parse_alarm
+from shardlane_lab.metric import Datum
+from stacks.constructs import AlarmProps, AlarmTopic, ConsumerDashboard, KeyedConsumer, MappingProps
+from tests.stacks.cloud_assembly import CloudAssembly, recorded
+from tests.stacks.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN
+
+ALARM = "AWS::CloudWatch::Alarm"
+
+
+def new_function(stack, name="Function", **arguments):
+    return aws_lambda.Function(
+        stack,
+        name,
+        runtime=aws_lambda.Runtime.PYTHON_3_13,
+        code=aws_lambda.Code.from_inline("handler = print"),
+        handler="index.handler",
+        **arguments,
+    )
+
+
+def imported(stack, arn=FUNCTION_ARN, **arguments):
+    role = aws_iam.Role.from_role_arn(stack, "Role", ROLE_ARN)
+    return aws_lambda.Function.from_function_attributes(
+        stack, "Function", function_arn=arn, role=role, **arguments
+    )
+
+
+def connect(function, name="Orders", consumer="billing", alarms=None, **mapping):
+    stack = Stack.of(function)
+    return KeyedConsumer(
+        stack,
+        name,
+        function=function,
+        source=aws_kinesis.Stream(stack, f"{name}Stream"),
+        consumer=consumer,
+        alarms=alarms,
+        mapping=MappingProps(**mapping),
+    )
+
+
+def add_shared_functions(app):
+    function = new_function(stack := Stack(app, "shared"))
+    first = connect(function, alarms=AlarmProps(), batch_size=20)
+    second = connect(function, "Refunds", first.part, AlarmProps(), batch_size=500)
+    for each in (first, second):
+        ConsumerDashboard(stack, f"{each.node.id}Dashboard", consumer=each)
+
+    function = new_function(Stack(app, "separate"))
+    for name, policy in (("orders", "park"), ("returns", "drop"), ("refunds", "drop")):
+        connect(function, name, name, policy=policy)
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("checks")
+    app = App(outdir=str(folder), analytics_reporting=False)
+    add_shared_functions(app)
+    for retries in (0, 1, 2):
+        connect(
+            new_function(Stack(app, f"retries{retries}")), policy="stop", retry_attempts=retries
+        )
+    slow = new_function(Stack(app, "slow"), timeout=Duration.minutes(5), function_name="slow")
+    connect(slow, alarms=AlarmProps(), policy="drop", max_record_age_s=600)
+    for name in ("vpc", "vpc-alias"):
+        vpc = aws_ec2.Vpc(stack := Stack(app, name), "Vpc", nat_gateways=0, max_azs=1)
+        function = new_function(stack, vpc=vpc)
+        connect(function if name == "vpc" else function.add_alias("live"))
+    connect(imported(Stack(app, "imported")))
+    connect(imported(Stack(app, "same-environment"), same_environment=True))
+    for name in ("own-key", "own-topic", "imported-key"):
+        stack = Stack(app, name)
+        key = (
+            aws_kms.Key(stack, "Key")
+            if "own" in name
+            else aws_kms.Key.from_key_arn(stack, "Key", KEY_ARN)
+        )
+        topic = (
+            aws_sns.Topic(stack, "Topic", master_key=key)
+            if name == "own-topic"
+            else AlarmTopic(stack, "Topic", key=key)
+        )
+        connect(new_function(stack), alarms=AlarmProps(topic=topic))
+    app.synth()
+    return CloudAssembly(folder)
+
+
+def warnings_of(made, stack):
+    metadata = json.loads((made.folder / f"{stack}.metadata.json").read_text("utf-8"))
+    return [
+        each["data"]
+        for _, entries in sorted(metadata.items())
+        for each in entries
+        if each["type"] == "aws:cdk:warning" and "shardlane:" in each["data"]
+    ]
+
+
+def variables_of(stack):
+    return stack.one("AWS::Lambda::Function").properties["Environment"]["Variables"]
+
+
+def test_two_streams_share_one_lot_and_the_smaller_batch_size(made):
+    shared = made.stack("shared")
+    assert variables_of(shared) == {
+        "FAILURE_POLICY": "park",
+        "PARKING_TABLE": {"Ref": shared.one("AWS::DynamoDB::Table").logical_id},
+        "PARKING_CONSUMER": "billing",
+        "REDRIVE_BATCH_SIZE": "20",
+    }
+    assert warnings_of(made, "shared") == []
+
+
+def test_a_second_stream_gets_its_own_mapping_alarms_and_dashboard(made):
+    shared = made.stack("shared")
+    names = [each.properties["AlarmName"] for each in shared.of_type(ALARM)]
+    assert len(set(names)) == len(names) == 15
+    second = shared.one("AWS::Lambda::EventSourceMapping", BatchSize=500)
+    for what in ("failed", "dropped", "on-failure", "dead"):
+        alarm = shared.one(ALARM, AlarmName=f"shared-billing-Refunds-{what}")
+        assert alarm.properties["Dimensions"][0]["Value"] == {"Ref": second.logical_id}
+    one, other = shared.of_type("AWS::CloudWatch::Dashboard")
+    assert one.properties["DashboardName"] != other.properties["DashboardName"]
+
+
+def test_separate_lots_keep_the_last_one_and_name_what_is_overridden(made):
+    variables = variables_of(made.stack("separate"))
+    assert (variables["PARKING_CONSUMER"], variables["FAILURE_POLICY"]) == ("refunds", "drop")
+    assert variables["PARKING_TABLE"]["Ref"].startswith("refundsLot")
+    orders, policy, returns = warnings_of(made, "separate")
+    assert "policy park is overridden by drop, because separate/refunds" in policy
+    for name, text in (("orders", orders), ("returns", returns)):
+        assert f"separate/{name}/Lot (consumer '{name}') is not used" in text
+        assert "use separate/refunds/Lot" in text
+
+
+@pytest.mark.parametrize(
+    ("stack", "expected"),
+    [
+        ("retries0", "retry_attempts is 0"),
+        ("retries1", "retry_attempts is 1"),
+        ("slow", "max_record_age_s is 600"),
+        ("vpc", "DynamoDB gateway endpoint"),
+        ("vpc-alias", "DynamoDB gateway endpoint"),
+        ("imported-key", "cloudwatch.amazonaws.com"),
+    ],
+)
+def test_a_risky_setting_gets_one_warning(made, stack, expected):
+    (warning,) = warnings_of(made, stack)
+    assert expected in warning
+
+
+@pytest.mark.parametrize("stack", ["retries2", "own-key", "own-topic", "imported"])
+def test_sound_settings_get_no_warning(made, stack):
+    assert warnings_of(made, stack) == []
+
+
+@pytest.mark.parametrize("name", ["imported", "same-environment"])
+def test_the_schedule_may_invoke_an_imported_function(made, name):
+    stack = made.stack(name)
+    permission = stack.one("AWS::Lambda::Permission", FunctionName=FUNCTION_ARN).properties
+    assert permission["Principal"] == "events.amazonaws.com"
+    assert stack.follow(permission["SourceArn"]) == (stack.one("AWS::Events::Rule"), "Arn")
+
+
+@pytest.mark.parametrize("stack", ["own-key", "own-topic"])
+def test_alarms_may_use_the_key_of_their_topic(made, stack):
+    _, added = made.stack(stack).one("AWS::KMS::Key").properties["KeyPolicy"]["Statement"]
+    assert added["Principal"] == {"Service": "cloudwatch.amazonaws.com"}
+    assert added["Action"] == ["kms:Decrypt", "kms:GenerateDataKey*"]
+
+
+@pytest.mark.parametrize("what", ["iterator-age", "losing"])
+def test_lag_alarms_fire_when_every_invocation_reaches_a_long_timeout(made, what):
+    properties = made.stack("slow").one(ALARM, AlarmName=f"slow-billing-{what}").properties
+    alarm = parse_alarm(what, properties | {"Dimensions": []})
+    ages = [
+        Datum(
+            namespace="AWS/Lambda", name="IteratorAge", dimensions=(), at_ms=at_s * 1000, value=5e7
+        )
+        for at_s in range(0, 3_600, 316)
+    ]
+    assert set(alarm.history(recorded(ages, 0, 60))[11:]) == {"ALARM"}
+
+
+def test_an_alias_that_is_imported_as_a_function_is_rejected():
+    by_name = aws_lambda.Function.from_function_name(Stack(), "Function", "billing:live")
+    for function in (imported(Stack(), f"{FUNCTION_ARN}:live"), by_name):
+        with pytest.raises(ValueError, match="without a qualifier, got 'live'"):
+            connect(function)
+
+
+def test_a_function_of_another_account_is_rejected():
+    with pytest.raises(ValueError, match=f"in the stack's account {OTHER_ACCOUNT}"):
+        connect(imported(Stack(env=Environment(account=OTHER_ACCOUNT))))
+
+
+def test_duplicate_alarm_names_are_rejected():
+    stack = Stack(App(), "app")
+    connect(new_function(stack), alarms=AlarmProps())
+    connect(new_function(stack, "Second"), "Returns", alarms=AlarmProps(name_prefix="returns-"))
+    with pytest.raises(ValueError, match="'app-billing-failed' from both app/Orders/Alarms and"):
+        connect(new_function(stack, "Third"), "Refunds", alarms=AlarmProps())
