@@ -1,142 +1,168 @@
-"""The construct's own template as plain CloudFormation: parameters instead of the app's resources,
-plain names instead of the CDK's."""
-
-from __future__ import annotations
+"""Generates the CloudFormation template from the ``polled`` and ``pushed`` reference stacks."""
 
 import json
 import re
-from typing import Any
+from pathlib import Path
 
-HEAD: dict[str, Any] = {
-    "AWSTemplateFormatVersion": "2010-09-09",
-    "Description": "A Kinesis event source mapping for a function that uses KeyedBatchProcessor",
-    "Parameters": {
-        "FunctionName": {
-            "Type": "String",
-            "Description": "Set FAILURE_POLICY=park on this function, and set PARKING_TABLE and "
-            "PARKING_CONSUMER to this stack's outputs",
-        },
-        "FunctionRoleName": {"Type": "String"},
-        "StreamArn": {"Type": "String"},
-        "StreamKeyArn": {
-            "Type": "String",
-            "Default": "",
-            "Description": "The ARN of the stream's customer managed KMS key, if it has one",
-        },
-        "Consumer": {
-            "Type": "String",
-            "AllowedPattern": "[A-Za-z0-9._-]{1,100}",
-            "Description": "The name of this mapping in the parking lot",
-        },
-    },
-    "Conditions": {"HasStreamKey": {"Fn::Not": [{"Fn::Equals": [{"Ref": "StreamKeyArn"}, ""]}]}},
-}
-DECRYPT = {"Action": "kms:Decrypt", "Effect": "Allow", "Resource": {"Ref": "StreamKeyArn"}}
-STACK = "plain"
-"""What the made stack is called."""
-LEFT_OUT = ("AWS::Lambda::Function", "AWS::IAM::Role", "AWS::CDK::Metadata")
+import yaml
 
+from tests.stacks import reference_app as app
 
-def plain(template: dict[str, Any], *, consumer: str, stream_arn: str) -> dict[str, Any]:
-    """``template`` of a stack with one function and one ``KeyedConsumer`` on ``stream_arn``."""
-    resources = template["Resources"]
-    names = {
-        each: _plain_name(each, body["Type"], consumer)
-        for each, body in resources.items()
-        if body["Type"] not in LEFT_OUT
-    }
-    kinds = {each: body["Type"] for each, body in resources.items()}
-    kept = {
-        names[each]: _replaced(
-            {key: value for key, value in body.items() if key != "Metadata"},
-            names,
-            kinds,
-            consumer,
-            stream_arn,
-        )
-        for each, body in resources.items()
-        if each in names
-    }
-    grants = kept["Grants"]["Properties"]
-    # Roles are global, and two stacks cannot manage inline policies of the same name on one role.
-    grants["PolicyName"] = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
-    grants["PolicyDocument"]["Statement"].append(
-        {"Fn::If": ["HasStreamKey", DECRYPT, {"Ref": "AWS::NoValue"}]}
-    )
-    return HEAD | {
-        "Resources": kept,
-        "Outputs": {
-            "ParkingTable": {"Value": {"Ref": "LotTable"}},
-            "ParkingConsumer": {"Value": {"Ref": "Consumer"}},
-            "OnFailureQueueUrl": {"Value": {"Ref": "OnFailure"}},
-            "MappingId": {"Value": {"Ref": "Mapping"}},
-        },
-    }
-
-
-PLAIN_NAMES = {
+HEAD = Path(__file__).with_name("snippet_head.yaml")
+NO_VALUE = {"Ref": "AWS::NoValue"}
+LOGICAL_IDS = {
+    "AWS::CloudWatch::Dashboard": "Dashboard",
     "AWS::IAM::Policy": "Grants",
     "AWS::Lambda::EventInvokeConfig": "RedriveOnce",
     "AWS::Lambda::Permission": "RedriveMayInvoke",
 }
-ARNS = {
-    "AWS::Lambda::Function": "lambda:${AWS::Region}:${AWS::AccountId}:function:${FunctionName}",
-    "AWS::IAM::Role": "iam::${AWS::AccountId}:role/${FunctionRoleName}",
+ARN = "arn:${AWS::Partition}:%s:${AWS::Region}:${AWS::AccountId}:%s"
+PLACEHOLDERS = {
+    app.FAN_OUT_ARN: "${StreamConsumerArn}",
+    app.STREAM_ARN: "${StreamArn}",
+    app.FUNCTION_ARN: ARN % ("lambda", "function:${Target}"),
+    app.ROLE_ARN: "arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}",
+    app.FUNCTION: "${FunctionName}",
+    app.ROLE: "${FunctionRoleName}",
+    app.STREAM: "${StreamName}",
+    app.FAN_OUT: "${StreamConsumerName}",
+    "polled-": "${AWS::StackName}-",
+    "pushed-": "${AWS::StackName}-",
+    app.CONSUMER: "${Consumer}",
+    "latency_metric=True": "LATENCY_METRIC=true",
+}
+MAPPING_PARAMETERS = (
+    "BatchSize",
+    "MaximumBatchingWindowInSeconds",
+    "MaximumRetryAttempts",
+    "ParallelizationFactor",
+    "StartingPosition",
+)
+
+
+def _if(condition, then, otherwise=NO_VALUE):
+    return {"Fn::If": [condition, then, otherwise]}
+
+
+def _part(index, separator, value):
+    return {"Fn::Select": [index, {"Fn::Split": [separator, value]}]}
+
+
+DERIVED = {
+    "Target": _if(
+        "HasAlias", {"Fn::Sub": "${FunctionName}:${FunctionAlias}"}, {"Ref": "FunctionName"}
+    ),
+    "StreamName": _part(1, "/", {"Ref": "StreamArn"}),
+    # The added slashes keep the index in range when the parameter is empty.
+    "StreamConsumerName": _part(0, ":", _part(3, "/", {"Fn::Sub": "${StreamConsumerArn}///"})),
 }
 
 
-def _plain_name(logical_id: str, kind: str, consumer: str) -> str:
-    name = re.sub(r"[0-9A-F]{8}$", "", logical_id).removeprefix(consumer.capitalize())
-    return PLAIN_NAMES.get(kind, name)
-
-
-def _replaced(
-    value: Any, names: dict[str, str], kinds: dict[str, str], consumer: str, stream_arn: str
-) -> Any:
-    if isinstance(value, list):
-        return [_replaced(each, names, kinds, consumer, stream_arn) for each in value]
-    if value == stream_arn:
-        return {"Ref": "StreamArn"}
-    if isinstance(value, str) and stream_arn in value:
-        return {"Fn::Sub": value.replace(stream_arn, "${StreamArn}")}
-    if isinstance(value, str):
-        return _text(value, names, consumer)
-    if not isinstance(value, dict):
-        return value
-    if set(value) == {"Ref"} and value["Ref"] in kinds:
-        kind = kinds[value["Ref"]]
-        if kind == "AWS::Lambda::Function":
-            return {"Ref": "FunctionName"}
-        if kind == "AWS::IAM::Role":
-            return {"Ref": "FunctionRoleName"}
-        return {"Ref": names[value["Ref"]]}
-    if set(value) == {"Fn::GetAtt"}:
-        target, attribute = value["Fn::GetAtt"]
-        if kinds[target] in ARNS:
-            return {"Fn::Sub": "arn:${AWS::Partition}:" + ARNS[kinds[target]]}
-        return {"Fn::GetAtt": [names[target], attribute]}
-    return {key: _replaced(each, names, kinds, consumer, stream_arn) for key, each in value.items()}
-
-
-def _text(value: str, names: dict[str, str], consumer: str) -> Any:
-    if value in names:  # DependsOn
-        return names[value]
-    if value == consumer:
-        return {"Ref": "Consumer"}
-    if value.startswith(f"{STACK}-{consumer}-"):
-        return {
-            "Fn::Sub": "${AWS::StackName}-${Consumer}" + value.removeprefix(f"{STACK}-{consumer}")
-        }
-    if re.search(rf"\b{consumer}\b", value):
-        return {"Fn::Sub": re.sub(rf"\b{consumer}\b", "${Consumer}", value)}
-    return value
-
-
-def text(template: dict[str, Any]) -> str:
-    import yaml
-
-    head = (
+def generate(polled, pushed):
+    polling, resources = _with_parameters(polled), _with_parameters(pushed)
+    for name, resource in resources.items():
+        if name not in polling:
+            resource["Condition"] = "HasFanOutMetrics"
+        elif name != "Grants":
+            resources[name] = _merged(resource, polling[name])
+    _add_grant_options(resources["Grants"]["Properties"])
+    _add_options(resources)
+    return (
         "# The resources of KeyedConsumer, for an existing function and stream.\n"
-        "# Generated from the construct by tests/stacks/snippet.py. See docs/guides/cdk.md.\n"
+        "# Generated by tests/stacks/snippet.py. See docs/guides/sam-and-terraform.md.\n"
+        + HEAD.read_text("utf-8")
+        # The round trip removes shared objects. CloudFormation rejects YAML aliases.
+        + yaml.safe_dump(
+            {"Resources": json.loads(json.dumps(resources))}, sort_keys=False, width=96
+        )
     )
-    return head + str(yaml.safe_dump(json.loads(json.dumps(template)), sort_keys=False, width=96))
+
+
+def renamed(template):
+    """Returns the template with the logical IDs that the published template has always had."""
+    text = json.dumps(template)
+    for old, body in template["Resources"].items():
+        new = LOGICAL_IDS.get(body["Type"], old[:-8].removeprefix("Billing"))
+        text = text.replace(f'"{old}"', f'"{new}"')
+    return json.loads(text)
+
+
+def _with_parameters(template):
+    resources = renamed(template)["Resources"]
+
+    def text_of(value):
+        match value:
+            case {"Ref": name}:
+                return f"${{{name}}}"
+            case {"Fn::GetAtt": [name, "Arn"]} if name.startswith("Alarms"):
+                # The dashboard cannot refer to an alarm that a condition omits.
+                return ARN % ("cloudwatch", "alarm:" + resources[name]["Properties"]["AlarmName"])
+            case {"Fn::GetAtt": [name, attribute]}:
+                return f"${{{name}.{attribute}}}"
+        return value
+
+    def convert(value):
+        match value:
+            case {"Fn::Join": [separator, parts]}:
+                return _substituted(separator.join(map(text_of, parts)))
+            case dict():
+                return {key: convert(each) for key, each in value.items() if key != "Metadata"}
+            case list():
+                return [convert(each) for each in value]
+        return _substituted(value) if isinstance(value, str) else value
+
+    return convert(resources)
+
+
+def _substituted(text):
+    for literal, placeholder in PLACEHOLDERS.items():
+        text = text.replace(literal, placeholder)
+    if whole := re.fullmatch(r"\$\{(\w+)\}", text):
+        return DERIVED.get(whole[1], {"Ref": whole[1]})
+    used = {name: value for name, value in DERIVED.items() if f"${{{name}}}" in text}
+    return {"Fn::Sub": [text, used] if used else text} if "${" in text else text
+
+
+def _merged(fan_out, polling):
+    """Chooses between the two variants at the innermost properties that differ."""
+    if fan_out == polling:
+        return polling
+    if isinstance(polling, dict) and not {"Ref", "Fn::Sub"} & set(polling):
+        return {key: _merged(fan_out[key], each) for key, each in polling.items()}
+    if isinstance(polling, list) and len(polling) == len(fan_out):
+        return list(map(_merged, fan_out, polling))
+    return _if("FanOut", fan_out, polling)
+
+
+def _add_grant_options(grants):
+    # Roles are global, and two stacks cannot manage inline policies of the same name on one role.
+    grants["PolicyName"] = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
+    statements = grants["PolicyDocument"]["Statement"]
+    for index, each in enumerate(statements):
+        if each["Resource"] == {"Ref": "StreamConsumerArn"}:
+            statements[index] = _if("FanOut", each)
+        elif each["Resource"] == {"Fn::GetAtt": ["LotTable", "Arn"]}:
+            existing = {"Fn::Sub": ARN % ("dynamodb", "table/${ParkingTableName}")}
+            each["Resource"] = _if("CreatesTable", each["Resource"], existing)
+    decrypt = {"Action": "kms:Decrypt", "Effect": "Allow", "Resource": {"Ref": "StreamKeyArn"}}
+    statements.append(_if("HasStreamKey", decrypt))
+
+
+def _add_options(resources):
+    resources["LotTable"]["Condition"] = "CreatesTable"
+    resources["Alarmsdead"]["Condition"] = "HasReadMetrics"
+    resources["Dashboard"]["Condition"] = "HasDashboard"
+    properties = {name: each["Properties"] for name, each in resources.items()}
+    # A consumer's name can contain periods, and a dashboard's name cannot.
+    properties["Dashboard"]["DashboardName"] = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
+    properties["RedriveOnce"]["Qualifier"] = _if("HasAlias", {"Ref": "FunctionAlias"}, "$LATEST")
+    properties["Mapping"] |= {name: {"Ref": name} for name in MAPPING_PARAMETERS} | {
+        "StartingPositionTimestamp": _if("AtTimestamp", {"Ref": "StartingPositionTimestamp"}),
+        "FunctionName": DERIVED["Target"],
+        "Enabled": {"Ref": "MappingEnabled"},
+    }
+    for each in properties.values():
+        if "AlarmName" in each:
+            each["AlarmActions"] = each["OKActions"] = _if("HasTopic", [{"Ref": "AlarmTopicArn"}])
+        if each.get("MetricName") == "IteratorAge":
+            each["EvaluationPeriods"] = {"Ref": "LagWindowMinutes"}

@@ -213,10 +213,11 @@ def test_every_acknowledgement_names_its_pack_and_a_reason() -> None:
 
 
 def test_cfn_lint_finds_nothing(distinct: CloudAssembly, otherwise: CloudAssembly) -> None:
-    """Nor in the snippet for those who have no CDK."""
+    """Also checks the CloudFormation template and the SAM example that nests it."""
     made = [path for each in (distinct, otherwise) for path in each.folder.glob("*.template.json")]
     templates = [str(path) for path in (*made, ROOT / "docs" / "snippet" / "keyed-consumer.yaml")]
-    assert len(templates) >= 3
+    templates.append(str(ROOT / "examples" / "sam" / "template.yaml"))
+    assert len(templates) >= 4
     done = subprocess.run(
         [str(Path(sys.executable).with_name("cfn-lint")), *templates],
         capture_output=True,

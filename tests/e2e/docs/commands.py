@@ -61,6 +61,20 @@ def _cdk(arguments):
     assert arguments[1] in CDK_COMMANDS
 
 
+def _sam(arguments):
+    assert arguments[0] == "deploy"
+    template = (ROOT / "examples/sam/template.yaml").read_text(encoding="utf-8")
+    for override in arguments[arguments.index("--parameter-overrides") + 1 :]:
+        assert f"\n  {override.partition('=')[0]}:" in template
+
+
+def _terraform(arguments):
+    assert arguments[0] in ("apply", "init", "plan", "show")
+    example = (ROOT / "examples/terraform/main.tf").read_text(encoding="utf-8")
+    for name in re.findall(r"-var (\w+)=", " ".join(arguments)):
+        assert f'variable "{name}"' in example
+
+
 def _make(arguments):
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     for argument in arguments:
@@ -70,7 +84,7 @@ def _make(arguments):
 
 def _pip(arguments):
     assert arguments[0] == "install"
-    for requirement in arguments[1:]:
+    for requirement in arguments[3 if arguments[1] == "--target" else 1 :]:
         name, extras = re.match(r"([^\[ ]+)(?:\[(.+)\])?", requirement).groups()
         assert not name.startswith("shardlane") or " @ " in requirement, "it is not on PyPI"
         project = ROOT / ("lab" if name.endswith("lab") else ".") / "pyproject.toml"
@@ -84,7 +98,7 @@ class Parsed(BaseException):
 
 def _python(arguments):
     module, *options = arguments[1:] if arguments[0] == "-m" else arguments
-    if module == "venv":
+    if module in ("venv", "zipfile"):
         return
     if module == "pytest":
         assert all((ROOT / each).exists() for each in options if "/" in each)
@@ -115,7 +129,9 @@ PROGRAMS = {
     "pytest": lambda arguments: _python(["pytest", *arguments]),
     "python": _python,
     "python3": _python,
+    "sam": _sam,
     "shardlane": lambda arguments: shardlane_parser(arguments[0]).parse_args(arguments),
     "shardlane-lab": lambda arguments: lab_parser().parse_args(arguments),
+    "terraform": _terraform,
     "uv": lambda arguments: _pip(arguments[1:]),
 }

@@ -1,0 +1,119 @@
+# docs/operations/runbooks.md has a runbook for each alarm.
+
+locals {
+  losing_ms    = var.retention_hours * 3600000 / 2
+  losing_hours = floor(var.retention_hours / 2)
+  # A shard whose calls hang reports its age only once per timeout.
+  lag_window_min = max(5, ceil(4 * var.function.timeout / 60) + 1)
+
+  sources = {
+    mapping = {
+      namespace  = "AWS/Lambda"
+      dimensions = { EventSourceMappingUUID = aws_lambda_event_source_mapping.this.uuid }
+    }
+    function = {
+      namespace  = "AWS/Lambda"
+      dimensions = { FunctionName = var.function.function_name }
+    }
+    processor = {
+      namespace  = "Shardlane"
+      dimensions = { consumer = var.consumer, function = var.function.function_name }
+    }
+    fan_out = {
+      namespace = "AWS/Kinesis"
+      dimensions = {
+        StreamName   = split("/", var.stream_arn)[1]
+        ConsumerName = local.fan_out ? var.stream_consumer.name : null
+      }
+    }
+  }
+
+  # An alarm fires when its metric passes the threshold in minutes[0] of the last minutes[1].
+  alarms = {
+    failed = {
+      source = "mapping", metric = "FailedInvokeEventCount", minutes = [3, 5]
+      reason = "Batches failed or timed out in 3 of the last 5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs at least two timeouts. Run `shardlane stuck` to find the cause."
+    }
+    dropped = {
+      source = "mapping", metric = "DroppedEventCount"
+      reason = "Lambda discarded records without sending them to the on-failure destination. Check the destination's policy and the function's role."
+    }
+    on-failure = {
+      source = "mapping", metric = "OnFailureDestinationDeliveredEventCount"
+      reason = "Lambda discarded records at the retry or age limit, and later records with the same keys can overtake them. Redrive them from the on-failure destination before they expire."
+    }
+    throttled = {
+      source = "function", metric = "Throttles", minutes = [3, 5]
+      reason = "The function was throttled in 3 of the last 5 minutes. Check its reserved concurrency and the account's concurrency quota."
+    }
+    destination = {
+      source = "function", metric = "DestinationDeliveryFailures"
+      reason = "Lambda could not write to the on-failure destination, so only the function's log identifies the discarded records. Check the destination and the function's role."
+    }
+    iterator-age = {
+      source    = "function", metric = "IteratorAge", statistic = "Maximum"
+      threshold = var.late_after_s * 1000, minutes = [3, local.lag_window_min]
+      reason    = "Processing is more than ${var.late_after_s} seconds behind the stream. Records are lost if the delay reaches the retention period."
+    }
+    losing = {
+      source    = "function", metric = "IteratorAge", statistic = "Maximum"
+      threshold = local.losing_ms, minutes = [3, local.lag_window_min]
+      reason    = "Processing is more than ${local.losing_hours} hours behind the stream, which is half of the retention period. Increase the retention period now, then find the cause."
+    }
+    parked = {
+      source    = "processor", metric = "ParkedKeys", statistic = "Maximum", missing = "ignore"
+      threshold = var.parked_keys_threshold, comparison = "GreaterThanOrEqualToThreshold"
+      reason    = "The number of parked keys is ${var.parked_keys_threshold} or more. Run `shardlane parked` to see the errors, and check for a recent producer or handler release."
+    }
+    parked-age = {
+      source    = "processor", metric = "OldestParkedKeyAge", statistic = "Maximum", missing = "ignore"
+      threshold = var.parked_after_s
+      reason    = "A key has been parked for more than ${var.parked_after_s} seconds. Run `shardlane parked` to see the error, fix the handler or the record, then redrive."
+    }
+    resting = {
+      source = "processor", metric = "RestingKeys", statistic = "Maximum", missing = "ignore"
+      reason = "A parked key has been failing for 24 hours and is now retried only once a day. Run `shardlane parked` to see the error, fix the handler or the record, then redrive."
+    }
+    dead = merge(
+      { statistic = "SampleCount", threshold = 1, comparison = "LessThanThreshold", missing = "breaching" },
+      local.fan_out ? {
+        source = "fan_out", metric = "SubscribeToShard.Success", minutes = [10, 10]
+        reason = "The event source mapping has not subscribed to a shard for 10 minutes. Check that it exists, is enabled and has permission to read the stream."
+        } : {
+        source = "mapping", metric = "PolledEventCount", minutes = [5, 5]
+        reason = "The event source mapping has not polled the stream for 5 minutes. Check that it exists, is enabled and has permission to read the stream."
+      },
+    )
+    behind = {
+      source    = "fan_out", metric = "SubscribeToShardEvent.MillisBehindLatest", statistic = "Maximum"
+      threshold = local.losing_ms, minutes = [3, 5]
+      reason    = "The enhanced fan-out consumer is more than ${local.losing_hours} hours behind, which is half of the retention period. Increase the retention period now."
+    }
+    subscribe = {
+      source = "fan_out", metric = "SubscribeToShard.RateExceeded", minutes = [3, 5]
+      reason = "SubscribeToShard calls were rejected in 3 of the last 5 minutes. Check whether another application uses the same enhanced fan-out consumer."
+    }
+  }
+}
+
+resource "aws_cloudwatch_metric_alarm" "this" {
+  for_each = {
+    for name, alarm in local.alarms : name => alarm
+    if alarm.source != "fan_out" || (local.fan_out && !var.stream_in_other_account)
+  }
+
+  alarm_name          = "${var.name}-${each.key}"
+  alarm_description   = "${var.consumer}: ${each.value.reason}"
+  namespace           = local.sources[each.value.source].namespace
+  dimensions          = local.sources[each.value.source].dimensions
+  metric_name         = each.value.metric
+  period              = 60
+  statistic           = try(each.value.statistic, "Sum")
+  threshold           = try(each.value.threshold, 0)
+  comparison_operator = try(each.value.comparison, "GreaterThanThreshold")
+  datapoints_to_alarm = try(each.value.minutes[0], 1)
+  evaluation_periods  = try(each.value.minutes[1], 1)
+  treat_missing_data  = try(each.value.missing, "notBreaching")
+  alarm_actions       = var.alarm_topic_arns
+  ok_actions          = var.alarm_topic_arns
+}

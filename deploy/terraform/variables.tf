@@ -1,0 +1,151 @@
+variable "name" {
+  description = "The start of every resource name. It must be unique in the account and Region."
+  type        = string
+
+  validation {
+    condition     = can(regex("^[A-Za-z0-9_-]{1,56}$", var.name))
+    error_message = "name must be 1 to 56 letters, digits, underscores or hyphens."
+  }
+}
+
+variable "consumer" {
+  description = "The name under which records are parked. Redrive them before you change it."
+  type        = string
+
+  validation {
+    condition     = can(regex("^[A-Za-z0-9._-]{1,100}$", var.consumer))
+    error_message = "consumer must be 1 to 100 letters, digits, periods, underscores or hyphens."
+  }
+}
+
+variable "function" {
+  description = "The aws_lambda_function. Its variables must include the environment output."
+  type        = object({ function_name = string, arn = string, role = string, timeout = number })
+}
+
+variable "alias" {
+  description = "The name of an alias to invoke instead of $LATEST."
+  type        = string
+  default     = null
+}
+
+variable "stream_arn" {
+  description = "The ARN of the stream."
+  type        = string
+
+  validation {
+    condition     = can(regex("^arn:[a-z-]+:kinesis:[^/]+:stream/[^/]+$", var.stream_arn))
+    error_message = "stream_arn must be the ARN of a Kinesis data stream."
+  }
+}
+
+variable "stream_consumer" {
+  description = "The aws_kinesis_stream_consumer, for enhanced fan-out."
+  type        = object({ name = string, arn = string })
+  default     = null
+}
+
+variable "stream_key_arn" {
+  description = "The ARN of the stream's customer managed KMS key, if it has one."
+  type        = string
+  default     = null
+}
+
+variable "stream_in_other_account" {
+  description = "Omits the alarms on metrics that Kinesis publishes only to the stream's account."
+  type        = bool
+  default     = false
+}
+
+variable "policy" {
+  description = "What happens to a record that keeps failing: park, stop or drop."
+  type        = string
+  default     = "park"
+
+  validation {
+    condition     = contains(["park", "stop", "drop"], var.policy)
+    error_message = "policy must be park, stop or drop."
+  }
+}
+
+variable "batch_size" {
+  description = "The maximum records per batch or redrive."
+  type        = number
+  default     = 100
+
+  validation {
+    condition     = var.batch_size >= 1 && var.batch_size <= 10000
+    error_message = "batch_size must be an integer from 1 to 10000."
+  }
+}
+
+variable "batching_window_s" {
+  description = "How long Lambda waits to fill a batch, from 0 to 300."
+  type        = number
+  default     = 0
+}
+
+variable "parallelization_factor" {
+  description = "Concurrent batches per shard, from 1 to 10."
+  type        = number
+  default     = 1
+}
+
+variable "retry_attempts" {
+  description = "Default: 2000 with the policy park, otherwise 10."
+  type        = number
+  default     = null
+}
+
+variable "starting_position" {
+  description = "TRIM_HORIZON, LATEST or AT_TIMESTAMP. It applies only when the mapping is created."
+  type        = string
+  default     = "TRIM_HORIZON"
+}
+
+variable "starting_timestamp" {
+  description = "The start time for AT_TIMESTAMP, such as 2026-01-31T12:00:00Z."
+  type        = string
+  default     = null
+}
+
+variable "alarm_topic_arns" {
+  description = "The SNS topics to notify when an alarm fires or recovers."
+  type        = list(string)
+}
+
+variable "retention_hours" {
+  description = "The stream's retention period. The losing alarm fires at half of it."
+  type        = number
+  default     = 24
+}
+
+variable "late_after_s" {
+  description = "The iterator age above which the iterator-age alarm fires."
+  type        = number
+  default     = 60
+}
+
+variable "parked_after_s" {
+  description = "How long a key can be parked before the parked-age alarm fires."
+  type        = number
+  default     = 3600
+}
+
+variable "parked_keys_threshold" {
+  description = "The number of parked keys at which the parked alarm fires."
+  type        = number
+  default     = 100
+}
+
+variable "deletion_protection" {
+  description = "Protects the parking table, which can hold the only copy of a record."
+  type        = bool
+  default     = true
+}
+
+variable "configure_async_invoke" {
+  description = "Turns off retries of asynchronous invocations. Use false if you configure them."
+  type        = bool
+  default     = true
+}

@@ -1,0 +1,70 @@
+# The stacks of ../reference_app.py. tools/check_terraform.py records their plan in planned.json.
+
+locals {
+  stream_arn  = "arn:aws:kinesis:us-east-1:123456789012:stream/my-stream"
+  foreign_arn = "arn:aws:kinesis:us-east-1:444455556666:stream/my-stream"
+  function = {
+    function_name = "my-function"
+    arn           = "arn:aws:lambda:us-east-1:123456789012:function:my-function"
+    role          = "arn:aws:iam::123456789012:role/my-role"
+    timeout       = 30
+  }
+}
+
+module "polled" {
+  source           = "../../../deploy/terraform"
+  name             = "polled-billing"
+  consumer         = "billing"
+  function         = local.function
+  stream_arn       = local.stream_arn
+  alarm_topic_arns = []
+}
+
+module "pushed" {
+  source           = "../../../deploy/terraform"
+  name             = "pushed-billing"
+  consumer         = "billing"
+  function         = local.function
+  stream_arn       = local.stream_arn
+  stream_consumer  = { name = "my-efo", arn = "${local.stream_arn}/consumer/my-efo:1780000000" }
+  alarm_topic_arns = []
+}
+
+module "stopping" {
+  source           = "../../../deploy/terraform"
+  name             = "stopping-billing"
+  consumer         = "billing"
+  function         = local.function
+  stream_arn       = local.stream_arn
+  policy           = "stop"
+  retention_hours  = 168
+  alarm_topic_arns = []
+}
+
+module "tuned" {
+  source                  = "../../../deploy/terraform"
+  name                    = "tuned-billing"
+  consumer                = "billing"
+  function                = merge(local.function, { timeout = 300 })
+  alias                   = "live"
+  stream_arn              = local.foreign_arn
+  stream_consumer         = { name = "my-efo", arn = "${local.foreign_arn}/consumer/my-efo:1780000000" }
+  stream_key_arn          = "arn:aws:kms:us-east-1:123456789012:key/1234abcd-12ab-34cd-56ef-1234567890ab"
+  stream_in_other_account = true
+  batch_size              = 250
+  batching_window_s       = 2
+  parallelization_factor  = 3
+  retry_attempts          = 400
+  starting_position       = "AT_TIMESTAMP"
+  starting_timestamp      = "2026-05-28T20:26:40Z"
+  alarm_topic_arns        = ["arn:aws:sns:us-east-1:123456789012:my-topic"]
+}
+
+output "environments" {
+  value = {
+    polled   = module.polled.environment
+    pushed   = module.pushed.environment
+    stopping = module.stopping.environment
+    tuned    = module.tuned.environment
+  }
+}

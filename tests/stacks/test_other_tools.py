@@ -1,0 +1,243 @@
+"""The CloudFormation template, the SAM example and the Terraform module match the construct."""
+
+import json
+import os
+import re
+from datetime import datetime
+
+import pytest
+
+from shardlane_cli.main import main
+from shardlane_cli.template import parse_document
+from shardlane_lab.aws.assembly import Stack
+from shardlane_lab.aws.intrinsics import Resolver
+from stacks.synth import ROOT
+from tests.stacks import reference_app as app
+from tests.stacks import snippet
+from tests.stacks.cloud_assembly import CloudAssembly
+from tests.support.releases import RELEASES, checkout
+from tools.check_terraform import RECORDING, VARIANTS, source_digest
+
+TEMPLATE = "docs/snippet/keyed-consumer.yaml"
+SAM = "examples/sam/template.yaml"
+REQUIRED = {
+    "FunctionName": app.FUNCTION,
+    "FunctionRoleName": app.ROLE,
+    "StreamArn": app.STREAM_ARN,
+    "Consumer": app.CONSUMER,
+}
+PARAMETERS = {
+    "polled": {"CreateDashboard": "true"},
+    "pushed": {"CreateDashboard": "true", "StreamConsumerArn": app.FAN_OUT_ARN},
+    "tuned": {
+        "FunctionAlias": "live",
+        "StreamArn": app.FOREIGN_STREAM_ARN,
+        "StreamConsumerArn": app.FOREIGN_FAN_OUT_ARN,
+        "StreamKeyArn": app.KEY_ARN,
+        "AlarmTopicArn": app.TOPIC_ARN,
+        "BatchSize": 250,
+        "MaximumBatchingWindowInSeconds": 2,
+        "ParallelizationFactor": 3,
+        "MaximumRetryAttempts": 400,
+        "StartingPosition": "AT_TIMESTAMP",
+        "StartingPositionTimestamp": 1_780_000_000,
+        "LagWindowMinutes": 21,
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def templates(tmp_path_factory):
+    return CloudAssembly(app.synthesize(tmp_path_factory.mktemp("reference"))).templates
+
+
+def load(path, root=ROOT):
+    return parse_document((root / path).read_text("utf-8"), path)
+
+
+def deployed(name, template, **parameters):
+    """Returns the resolved properties of each resource that the parameters create."""
+    rule = f'"arn:aws:events:{app.REGION}:{app.ACCOUNT}:rule/{name}-Redrive"'
+    template = json.loads(json.dumps(template).replace('{"Fn::GetAtt": ["Redrive", "Arn"]}', rule))
+    for parameter, value in parameters.items():
+        template["Parameters"][parameter]["Default"] = value
+    stack = Stack(name=name, template=template, assets={})
+    resolver = Resolver([stack], app.REGION, app.ACCOUNT)
+    return {
+        logical_id: resolver.resolve(stack, body.get("Properties", {}))
+        for logical_id, body in stack.resources.items()
+        if resolver.exists(stack, logical_id)
+    }
+
+
+def permissions(policy):
+    return sorted(
+        json.dumps(each | {"Action": action}, sort_keys=True)
+        for each in policy["Statement"]
+        for action in ([each["Action"]] if isinstance(each["Action"], str) else each["Action"])
+    )
+
+
+# --- CloudFormation and SAM -------------------------------------------------------------------
+
+
+def test_the_template_is_generated_from_the_construct(templates):
+    """After an intended change, run this test with UPDATE_SNAPSHOTS=1."""
+    text = snippet.generate(templates["polled"], templates["pushed"])
+    if os.environ.get("UPDATE_SNAPSHOTS"):
+        (ROOT / TEMPLATE).write_text(text, encoding="utf-8")
+    assert (ROOT / TEMPLATE).read_text("utf-8") == text
+    assert not re.search(rf"billing|\bmy-|{app.ACCOUNT}|{app.REGION}", text)
+    assert len(text) < 51_200, "a larger template must be uploaded to S3"
+    assert main(["lint", "--strict", str(ROOT / TEMPLATE)]) == 0
+
+
+@pytest.mark.parametrize("name", PARAMETERS)
+def test_parameters_have_the_effect_of_the_construct_arguments(templates, name):
+    expected = deployed(name, snippet.renamed(templates[name]))
+    actual = deployed(name, load(TEMPLATE), **REQUIRED | PARAMETERS[name])
+    expected["Mapping"]["Enabled"] = "true"
+    expected["Grants"]["PolicyName"] = f"{name}-{app.REGION}"
+    if dashboard := expected.get("Dashboard"):
+        body = dashboard["DashboardBody"].replace("latency_metric=True", "LATENCY_METRIC=true")
+        dashboard.update(DashboardName=f"{name}-{app.REGION}", DashboardBody=body)
+    for each in (expected, actual):
+        each["Grants"]["PolicyDocument"] = permissions(each["Grants"]["PolicyDocument"])
+    assert actual == expected
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_stack_of_an_earlier_template_keeps_its_data_and_position(release):
+    old, new = load(TEMPLATE, checkout(release)), load(TEMPLATE)
+    for part in ("Parameters", "Outputs"):
+        assert set(old[part]) <= set(new[part])
+    before, after = (deployed("app", each, **REQUIRED) for each in (old, new))
+    assert set(before) <= set(after)
+    assert (before["LotTable"], before["OnFailure"]) == (after["LotTable"], after["OnFailure"])
+    for name in ("EventSourceArn", "FunctionName", "StartingPosition", "StartingPositionTimestamp"):
+        assert before["Mapping"].get(name) == after["Mapping"].get(name)
+
+
+@pytest.mark.parametrize("fan_out", ["false", "true"])
+def test_the_sam_example_configures_the_function_for_its_nested_stack(templates, fan_out):
+    example = load(SAM)
+    example["Resources"]["BillingRole"] = {"Type": "AWS::IAM::Role"}  # SAM generates it.
+    parent = deployed("app", example, StreamArn=app.STREAM_ARN, EnhancedFanOut=fan_out, BatchSize=7)
+    template = load(parent["Consumer"]["TemplateURL"], (ROOT / SAM).parent)
+    nested = deployed("nested", template, **parent["Consumer"]["Parameters"])
+    variables = parent["Billing"]["Environment"]["Variables"]
+    assert set(templates["polled"]["Metadata"]["Environment"]) <= set(variables)
+    assert variables["REDRIVE_BATCH_SIZE"] == nested["Mapping"]["BatchSize"] == 7
+    assert variables["PARKING_CONSUMER"] == nested["Alarmsparked"]["Dimensions"][0]["Value"]
+    assert f':table/{variables["PARKING_TABLE"]}"' in json.dumps(nested["Grants"])
+    assert parent["ParkingTable"] == template["Resources"]["LotTable"]["Properties"]
+    assert ("/consumer/" in nested["Mapping"]["EventSourceArn"]) is (fan_out == "true")
+    assert {"LotTable", "Dashboard"} & set(nested) == {"Dashboard"}
+    (topic,) = {each["AlarmActions"][0] for each in nested.values() if "AlarmName" in each}
+    assert topic.endswith("app-AlarmTopic")
+
+
+# --- Terraform --------------------------------------------------------------------------------
+
+
+def as_arguments(value):
+    """Rewrites CloudFormation properties as Terraform arguments and blocks."""
+    return {
+        re.sub(r"(?<=.)(?=[A-Z][a-z])", "_", name).lower(): [as_arguments(each)]
+        if isinstance(each, dict)
+        else each
+        for name, each in value.items()
+    }
+
+
+@pytest.fixture(params=VARIANTS)
+def both(request, templates):
+    """The construct's resources and the module's plan, which uses the construct's names."""
+    name, text = request.param, RECORDING.read_text("utf-8")
+    for ours, theirs in (("parking", "LotTable"), ("redrive", "Redrive")):
+        text = text.replace(f"{name}-billing-{ours}", f"{name}-{theirs}")
+    recording = json.loads(text.replace(f":{name}-billing-on-failure", f":{name}-OnFailure"))
+    assert recording["source_digest"] == source_digest(), (
+        "the Terraform module has changed: run `python tools/check_terraform.py --update`"
+    )
+    template = snippet.renamed(templates[name])
+    template["Resources"]["Environment"] = {"Properties": template["Metadata"]["Environment"]}
+    module = recording["modules"][name] | {"environment": recording["environments"][name]}
+    return deployed(name, template), module
+
+
+def test_terraform_has_the_same_mapping_and_variables(both):
+    construct, module = both
+    (mapping,) = module["aws_lambda_event_source_mapping"]
+    on_failure = mapping["destination_config"][0]["on_failure"][0]
+    on_failure["destination"] = on_failure.pop("destination_arn")
+    if start := mapping.get("starting_position_timestamp"):
+        mapping["starting_position_timestamp"] = datetime.fromisoformat(start).timestamp()
+    assert mapping == as_arguments(construct["Mapping"]) | {"enabled": True}
+    assert module["environment"] == construct["Environment"]
+
+
+def test_terraform_has_the_same_permissions(both):
+    construct, module = both
+    for kind, name in (("iam_role_policy", "Grants"), ("sqs_queue_policy", "OnFailurePolicy")):
+        (policy,) = module[f"aws_{kind}"]
+        assert permissions(json.loads(policy["policy"])) == permissions(
+            construct[name]["PolicyDocument"]
+        )
+    assert [module["aws_iam_role_policy"][0]["role"]] == construct["Grants"]["Roles"]
+    (invoke,) = module["aws_lambda_permission"]
+    if "qualifier" in invoke:
+        invoke["function_name"] += f":{invoke.pop('qualifier')}"
+    assert invoke == as_arguments(construct["RedriveMayInvoke"])
+
+
+def test_terraform_has_the_same_schedule(both):
+    construct, module = both
+    (expected,) = construct["Redrive"].pop("Targets")
+    (rule,), (target,) = module["aws_cloudwatch_event_rule"], module["aws_cloudwatch_event_target"]
+    assert as_arguments(construct["Redrive"]).items() <= rule.items()
+    assert (target["rule"], target["arn"]) == (rule["name"], expected["Arn"])
+    assert target["retry_policy"] == [as_arguments(expected["RetryPolicy"])]
+    (ours,), theirs = target["input_transformer"], expected["InputTransformer"]
+    assert ours["input_paths"] == theirs["InputPathsMap"]
+    assert json.loads(ours["input_template"]) == json.loads(theirs["InputTemplate"])
+    assert "<id>" in ours["input_template"]
+    (config,) = module["aws_lambda_function_event_invoke_config"]
+    assert {"qualifier": "$LATEST"} | config == as_arguments(construct["RedriveOnce"])
+
+
+def test_terraform_has_the_same_alarms(both):
+    construct, module = both
+    expected = {}
+    for alarm in (as_arguments(each) for each in construct.values() if "AlarmName" in each):
+        dimensions = {each["Name"]: each["Value"] for each in alarm.pop("dimensions")}
+        # A plan does not know the UUID. tools/check_terraform.py checks it after an apply.
+        if "EventSourceMappingUUID" not in dimensions:
+            alarm["dimensions"] = dimensions
+        expected[alarm["alarm_name"]] = alarm | {"actions_enabled": True}
+    assert {each["alarm_name"]: each for each in module["aws_cloudwatch_metric_alarm"]} == expected
+
+
+def test_terraform_has_the_same_table_and_queue(both):
+    construct, module = both
+    (table,), (queue,) = module["aws_dynamodb_table"], module["aws_sqs_queue"]
+    assert construct["LotTable"] == {
+        "AttributeDefinitions": [
+            {"AttributeName": each["name"], "AttributeType": each["type"]}
+            for each in table["attribute"]
+        ],
+        "KeySchema": [
+            {"AttributeName": table[f"{each}_key"], "KeyType": each.upper()}
+            for each in ("hash", "range")
+        ],
+        "BillingMode": table["billing_mode"],
+        "DeletionProtectionEnabled": table["deletion_protection_enabled"],
+        "PointInTimeRecoverySpecification": {
+            "PointInTimeRecoveryEnabled": table["point_in_time_recovery"][0]["enabled"]
+        },
+        "SSESpecification": {"SSEEnabled": table["server_side_encryption"][0]["enabled"]},
+    }
+    assert construct["OnFailure"] == {
+        "MessageRetentionPeriod": queue["message_retention_seconds"],
+        "SqsManagedSseEnabled": queue["sqs_managed_sse_enabled"],
+    }
