@@ -52,11 +52,14 @@ class Admission:
         passed_over = 0
         while passed_over < len(turns) and lanes.waiting < slots:
             shard, before = turns[0], lanes.waiting
-            count = min(slots - before, max(1, slots // len(turns)) - shard.waiting)
+            # This runs every few records, and a comparison is much cheaper than min or max.
+            free, unused = slots - before, (slots // len(turns) or 1) - shard.waiting
+            count = free if free < unused else unused
             if count > 0 and shard.displaced:
                 self._readmit(shard, count)
             elif count > 0 and not shard.paused:
-                self._admit(shard, min(count, self.bounds.unsettled_records - len(shard.arrived)))
+                room = self.bounds.unsettled_records - len(shard.arrived)
+                self._admit(shard, count if count < room else room)
             if shard.backlog or shard.displaced:
                 passed_over = 0 if lanes.waiting > before else passed_over + 1
                 turns.rotate(-1)
@@ -87,7 +90,7 @@ class Admission:
         room_bytes = self.bounds.channel_bytes - self.lanes.waiting_bytes
         admitted: list[Delivery] = []
         size_bytes = 0
-        while backlog and len(admitted) < max_records and size_bytes < room_bytes:
+        while max_records > 0 and size_bytes < room_bytes and backlog:
             first = backlog[0]
             if type(first) is Delivery:
                 delivery = first
@@ -105,6 +108,7 @@ class Admission:
             backlog.popleft()
             admitted.append(delivery)
             size_bytes += delivery.size_bytes
+            max_records -= 1
         shard.unsettled_bytes += size_bytes
         self.lanes.add(shard, admitted, size_bytes)
         self.budget.refund(shard, size_bytes)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.errors import KinesisRefused
@@ -127,7 +128,7 @@ class ShardReader:
 
     def offer(self, records: Sequence[ServiceRecord], behind_ms: int) -> int:
         """Accept the records of a response, advance ``position``, and return their size."""
-        size_bytes = sum([len(each["Data"]) for each in records])
+        size_bytes = sum(map(len, map(itemgetter("Data"), records)))
         self._stall.read_succeeded(self._clock_s())
         self.behind_ms = behind_ms
         now_ms = self.sync.caller.kinesis.service_ms()
