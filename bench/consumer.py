@@ -10,9 +10,13 @@ Every figure is a median; the range is in parentheses.
 from __future__ import annotations
 
 import argparse
+import io
 import re
 import statistics
+import subprocess
+import tempfile
 import time
+import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +30,7 @@ from bench.peers.candidates import (
     KCL_RS_FAN_OUT,
     PEERS,
     POLLING,
+    ROOT,
     Missing,
     Peer,
     Where,
@@ -91,15 +96,27 @@ def _prepared(peer: Peer) -> Iterator[Candidate]:
     yield Candidate(peer.name, peer.mode, peer.started_as)
 
 
-def throughput(runs: int, with_peers: bool, readers: Sequence[str]) -> None:
+def selected(given: argparse.Namespace, folder: Path) -> Iterator[Candidate]:
+    """With a baseline, each shardlane reader is followed by the same reader of that commit."""
+    if given.baseline:
+        command = ["git", "archive", "--format=zip", f"{given.baseline}:layers/shardlane/python"]
+        zipfile.ZipFile(io.BytesIO(subprocess.check_output(command, cwd=ROOT))).extractall(folder)
+    for each in candidates(given.peers):
+        if each.mode in given.modes and each.title.startswith(("bare", *(given.readers or [""]))):
+            yield each
+            if given.baseline and each.title.startswith("shardlane"):
+                reader = partial(_with_library, folder, each.reader)
+                yield Candidate(f"{each.title} at {given.baseline}", each.mode, reader)
+
+
+def _with_library(folder: Path, reader: Reader, where: Where) -> Command:
+    return ["env", f"PYTHONPATH={folder}", *reader(where)]
+
+
+def throughput(runs: int, chosen: Sequence[Candidate]) -> None:
     print(f"\nrecords/s of {RECORDS:,} waiting records of 256 B in {SHARDS} shards")
     row("reader", "how", "records/s", "of bare", "records per CPU second", "of bare", "machine")
     row(*["---"] * 7)
-    chosen = [
-        each
-        for each in candidates(with_peers)
-        if not readers or each.title.startswith(("bare", *readers))
-    ]
     floors: dict[str, tuple[float, float]] = {}
     with local_kinesis(unlimited=True) as kinesis, local_aws() as services:
         stream = created(kinesis.endpoint, SHARDS)
@@ -304,10 +321,14 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3, help="runs per measurement (default: 3)")
     parser.add_argument("--only", choices=SECTIONS, nargs="+", default=SECTIONS)
     parser.add_argument("--readers", nargs="*", default=[], help="name prefixes of readers to run")
+    modes = (POLLING, FAN_OUT)
+    parser.add_argument("--modes", choices=modes, nargs="+", default=modes, help="for throughput")
+    parser.add_argument("--baseline", metavar="COMMIT", help="also measure its throughput")
     given = parser.parse_args()
     for section in given.only:
         if section == "throughput":
-            throughput(given.runs, given.peers, given.readers)
+            with tempfile.TemporaryDirectory() as folder:
+                throughput(given.runs, list(selected(given, Path(folder))))
         else:
             {"latency": latency, "lanes": lanes, "idle": idle}[section](given.runs)
 
