@@ -9,6 +9,7 @@ from pydantic import BaseModel
 from shardlane import KeyedBatchProcessor, SettingsError
 from shardlane.parking.events import redrive_event
 from shardlane.parking.keys import key_hash
+from tests.shardlane.parking.hooked_store import hooked
 from tests.shardlane.parking.lots import parked as parked_record
 from tests.shardlane.parking.lots import parked_key
 from tests.support.entries import Context, reported
@@ -159,3 +160,26 @@ def test_record_that_is_parked_for_crashes_cannot_overtake_an_unwritten_one():
     function(event, Context())
     redrive()
     assert written == [0, 1]
+
+
+def test_lift_of_a_former_name_does_not_bypass_the_parked_key():
+    app, replica = Deployment(key=row_id), Replica(0, 1)
+    app.function(replica)(changes(7), Context())
+    without_key = Deployment(app.store)
+    without_key.function(replica)(changes(8, start=1), Context())
+
+    def lift_partition_key(name):
+        if name == "park_behind" and "table" in app.parked():
+            app.store.remove(*app.records()["table"])
+            app.store.lift(app.store.key("orders", key_hash("table")))
+
+    function = Deployment(hooked(app.store, lift_partition_key), key=row_id).function(replica)
+    assert [reported(function(changes(7, start=2), Context())) for _ in range(2)] == [2, None]
+    assert (replica.applied, app.parked()) == ([], {"table#7": 2})
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+def test_keyed_and_unkeyed_records_are_all_settled(workers):
+    app, replica = Deployment(key=row_id, workers=workers), Replica()
+    assert reported(app.function(replica)(changes(*[1, None, 2, None] * 20), Context())) is None
+    assert (len(replica.applied), app.parked()) == (40, {"table#?": 40})

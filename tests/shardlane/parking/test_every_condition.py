@@ -632,8 +632,8 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
     ),
     "keys beyond the first page are looked up": (
         OpenLot,
-        "find",
-        lambda *_: {},
+        "look_up",
+        lambda lot, keys: lot.first_page(),
         rules.test_a_batch_finds_its_parked_keys_among_many,
     ),
     "a replay has the same payload": (
