@@ -6,8 +6,8 @@ name: the partition key, from before ``key=`` was set, or release 0.3's spelling
 
 1. A record is parked behind the first of its names that is parked, and its own name is the last
    (``names_of``, ``blocks``).
-2. A record whose key function failed is parked under ``unkeyed``, once the earlier records that
-   may have the same key are settled.
+2. A record whose key function failed is parked under ``PARTITION_KEY#?``, once the earlier
+   records that may have the same key are settled.
 3. A record that is not parked under its own name is redriven only after the earlier records that
    are parked under its other names (``redrive_errors``).
 """
@@ -57,18 +57,9 @@ def names_of(record: Record, key: KeyFunction) -> Names:
     return _names(record, own) if former == own else _names(record, former, own)
 
 
-def order_key_of(record: Record, key: KeyFunction) -> str:
-    """Return ``PARTITION_KEY#VALUE``, where the value is the result of ``key(record)``."""
-    return names_of(record, key)[-1]
-
-
 def unkeyed_names(record: Record) -> Names:
     """Return the names of a record for which the key function failed."""
     return _names(record, "?")
-
-
-def unkeyed(record: Record) -> str:
-    return unkeyed_names(record)[-1]
 
 
 def blocks(parked: ParkedKey | None, partition_key: str | None) -> bool:

@@ -226,6 +226,7 @@ async def test_more_parked_keys_than_the_cache_holds_keep_their_order(stage, lan
     app, keys = App(stage, bad_data), 30_000 if FULL else 400
     if not FULL:
         monkeypatch.setattr(lot_client, "PAGE_KEYS", 20)
+        monkeypatch.setattr(lot_client, "MAX_LISTED_KEYS", 130)
         monkeypatch.setattr(parked_keys, "MAX_CACHED_KEYS", 150)
     app.park(f"bad-{n}" for n in range(0, 2 * keys, 2))
     app.broken = False

@@ -68,6 +68,7 @@ async def test_every_record_is_handled_in_the_order_of_its_key(stage, monkeypatc
 
     monkeypatch.setattr(lot_client.LotClient, "call", call_slowly)
     monkeypatch.setattr(lot_client, "PAGE_KEYS", 3)
+    monkeypatch.setattr(lot_client, "MAX_LISTED_KEYS", 6)
     monkeypatch.setattr(parked_keys, "MAX_CACHED_KEYS", 8)
     app, redrives = Application(stage, random), []
     running = [app.start(), app.start()]

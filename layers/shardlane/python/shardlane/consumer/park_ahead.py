@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from itertools import islice
+from itertools import islice, takewhile
 
 from shardlane.consumer.held_record import snapshot
+from shardlane.consumer.order_keys import follows_own_name
 from shardlane.consumer.progress import Delivery
 from shardlane.consumer.redrive import Redriver
 from shardlane.errors import ParkingError
@@ -39,7 +40,8 @@ async def parking_ahead(
         with suppress(ParkingError):  # Each record is tried again when its turn comes.
             if redriver.is_finishing(key) or await redriver.may_delete_replayed(key):
                 return
-            if not deliveries[0].shard.halted:
+            deliveries = list(takewhile(lambda each: follows_own_name(client, each), deliveries))
+            if deliveries and not deliveries[0].shard.halted:
                 records = [snapshot(each) for each in deliveries[:MOST_BEHIND]]
                 for index in (await client.call(park_behind, records)).indexes:
                     deliveries[index].parked = True
