@@ -1,0 +1,168 @@
+"""Lambda, the worker and the KCL adapter behind one interface, in virtual time."""
+
+import asyncio
+import json
+import threading
+from random import Random
+from types import SimpleNamespace
+from unittest.mock import patch
+
+from aws_lambda_powertools.utilities.batch import process_partial_response
+from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
+
+from shardlane import KeyedBatchProcessor, ParkingLot, kcl
+from shardlane.consumer import Position, Subscription, by_key, workers
+from shardlane.parking.events import redrive_event
+from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.consumer.sim.stage import STREAM, _tuning
+from tests.support.entries import SHARD, Context, entry, reported
+from tests.support.stepped_clock import SteppedClock
+
+
+class Consumer:
+    """One shard, its checkpoint and its parking lot, which outlive each deployment.
+
+    ``await run(handler, seconds, **settings)`` deploys the consumer for that long, with a redrive
+    every minute. The settings have the names of ``KeyedBatchProcessor``'s arguments.
+    """
+
+    def __init__(self, stage):
+        self.stage, self.clock = stage, SteppedClock(1_780_000_000.0)
+        self.store = MemoryParkingStore(owns=stage.store.owns)
+        self.lot = ParkingLot(consumer="app", store=self.store)
+        self.records, self.position = [], 0
+
+    def put(self, key, **fields):
+        """Write a record. Its field ``n`` is its position in the stream."""
+        data = json.dumps({"n": len(self.records), **fields})
+        self.records.append((key, data.encode()))
+        self.stage.put(data, key)
+
+    def now_s(self):
+        return self.clock.now_s
+
+    def put_each(self, keys):
+        for key in keys:
+            self.put(str(key))
+
+    @property
+    def parked(self):
+        return {
+            key.key: [json.loads(each.data)["n"] for each in self.store.parked("app", key.key_hash)]
+            for key in self.store.keys("app")
+        }
+
+    def _unread(self):
+        return enumerate(self.records[self.position :], self.position)
+
+
+class Lambda(Consumer):
+    name = "lambda"
+
+    async def run(self, handler, seconds=10, **settings):
+        processor = KeyedBatchProcessor(clock=self.clock, draw=Random(0).random, **settings)
+
+        @processor.entrypoint
+        def function(event, context):
+            return process_partial_response(event, handler, processor, context)
+
+        end_s, redrive_s, wait_s = self.clock.now_s + seconds, self.clock.now_s + 60, 1
+        while self.clock.now_s < end_s:
+            if processor.lot is not None and self.clock.now_s >= redrive_s:
+                function(redrive_event(), Context())
+                redrive_s += 60
+            if self.position < len(self.records):
+                self._deliver(function)
+            self.clock.now_s += wait_s
+            wait_s = min(2 * wait_s, 8)
+
+    def _deliver(self, function):
+        event = {"Records": [entry(at, *record) for at, record in self._unread()]}
+        try:
+            failed = reported(function(event, Context()))
+        except BatchProcessingError:
+            return
+        self.position = len(self.records) if failed is None else failed
+
+
+class Kcl(Consumer):
+    name = "kcl"
+
+    async def run(self, handler, seconds=10, **settings):
+        self._end_s, self._thread = self.clock.now_s + seconds, threading.current_thread()
+        self._redriver_ended = threading.Event()
+        processor = kcl.KeyedRecordProcessor(
+            STREAM, handler, clock=self.clock, draw=Random(0).random, **settings
+        )
+        records = [
+            SimpleNamespace(
+                sequence_number=str(at),
+                sub_sequence_number=0,
+                partition_key=key,
+                binary_data=data,
+                timestamp_millis=1_780_000_000_000,
+            )
+            for at, (key, data) in self._unread()
+        ]
+        with patch.object(kcl, "_stopping", self):
+            processor.initialize(SimpleNamespace(shard_id=SHARD))
+            processor.process_records(SimpleNamespace(records=records, checkpointer=self))
+            if processor._processor.lot is not None:
+                assert self._redriver_ended.wait(30)
+                processor.redrive_each_minute()
+            processor.lease_lost(None)
+
+    def checkpoint(self, number, sub_number):
+        self.position = int(number) + 1
+
+    def wait(self, seconds):
+        """Replaces the adapter's waits. ``run`` makes the redrives, instead of their thread."""
+        if threading.current_thread() is not self._thread:
+            self._redriver_ended.set()
+            return True
+        self.clock.now_s += seconds
+        return self.clock.now_s >= self._end_s
+
+
+class Worker(Consumer):
+    name = "worker"
+
+    def now_s(self):
+        return asyncio.get_running_loop().time()
+
+    async def run(self, handler, seconds=10, bulk_size=None, unique_keys=False, **settings):
+        subscription = Subscription(
+            STREAM,
+            leases=self.stage.store,
+            start=Position.horizon(),
+            kinesis=self.stage.port,
+            tuning=_tuning(str(asyncio.get_running_loop().time()), None, None),
+            **settings,
+        )
+
+        async def handle(given):
+            handler(given)
+
+        asyncio.get_running_loop().call_later(seconds, subscription.stop)
+        if bulk_size:
+            await subscription.run_batches(handle, size=bulk_size, unique_keys=unique_keys)
+        else:
+            await subscription.run(handle, workers(4, by_key))
+
+
+class Sink:
+    """A handler for records or lists. It commits a call unless one of its records has an error."""
+
+    def __init__(self, errors=()):
+        self.errors, self.calls, self.committed = dict(errors), [], []
+
+    def __call__(self, given):
+        numbers = [each.json()["n"] for each in (given if isinstance(given, list) else [given])]
+        self.calls.append(numbers)
+        self.write(numbers)
+
+    def write(self, numbers):
+        for number in numbers:
+            if number in self.errors:
+                raise self.errors[number]("rejected")
+        self.committed += numbers
