@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from shardlane.clock import SystemClock
+from shardlane.consumer.timeouts import REDRIVE_PAUSE_NOTE
 from shardlane.errors import ParkingError
 from shardlane.parking.operations import find_keys, make_due
 from shardlane.parking.stores import ParkedKey
@@ -63,7 +64,7 @@ class KeyRedrive:
     def results(self, keys: Iterable[ParkedKey]) -> Iterator[KeyResult]:
         if self._given.function is not None:
             return self._invoked(keys)
-        scheduled = concurrently(partial(_schedule, self._lot), keys)
+        scheduled = self._scheduled(keys)
         return self._awaited(scheduled) if self._given.wait else scheduled
 
     def function(self, skip_rev: str | None = None) -> FunctionRedrive:
@@ -100,7 +101,9 @@ class KeyRedrive:
                         yield result
             if not held or wait_s is None:
                 break
-            self._progress.update(f"Waiting for {counted(len(held), 'key')} of another redrive")
+            self._progress.update(
+                f"Waiting up to 2 min for {counted(len(held), 'key')} of another redrive"
+            )
             time.sleep(wait_s)
             current, now_ms = self._current(list(held)), SystemClock.wall_ms()
             still_held = {hash_ for hash_, key in current.items() if key.is_held(now_ms)}
@@ -110,6 +113,13 @@ class KeyRedrive:
                 if _schedule(self._lot, result.key).end == "due":
                     result.reason = "It is scheduled for a retry when the hold expires."
             yield result
+
+    def _scheduled(self, keys: Iterable[ParkedKey]) -> Iterator[KeyResult]:
+        yield from concurrently(partial(_schedule, self._lot), keys)
+        if self._total:
+            # Workers pause their redrives after one has timed out. A manual redrive ends that.
+            with suppress(ParkingError):  # A role may be limited to the items of earlier releases.
+                self._lot.store.delete_note(self._lot.consumer, REDRIVE_PAUSE_NOTE)
 
     def _awaited(self, scheduled: Iterable[KeyResult]) -> Iterator[KeyResult]:
         """Follows the consumer's own redrives through the table."""

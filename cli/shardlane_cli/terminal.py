@@ -138,12 +138,13 @@ class Progress:
 
     def __init__(self) -> None:
         self._started_s = self._printed_s = time.monotonic()
+        self._text = ""
 
     def update(self, text: str, fraction_done: float = 0.0) -> None:
         now_s = time.monotonic()
-        if now_s - self._printed_s < PROGRESS_INTERVAL_S:
+        if now_s - self._printed_s < PROGRESS_INTERVAL_S or text == self._text:
             return
-        self._printed_s = now_s
+        self._printed_s, self._text = now_s, text
         if 0 < fraction_done < 1:
             remaining_s = (now_s - self._started_s) * (1 / fraction_done - 1)
             text += f"; about {duration(1000 * max(1, remaining_s))} left"

@@ -5,7 +5,9 @@ import re
 import pytest
 
 from shardlane.clock import SystemClock
+from shardlane.consumer.timeouts import REDRIVE_PAUSE_NOTE
 from shardlane.errors import ParkingError
+from shardlane.parking.editing import open_lot
 from shardlane.parking.keys import SKEW_MS, Tries
 from tests.cli.incident import FUNCTION, WORKER, bad, good, incident
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
@@ -36,6 +38,16 @@ def test_crashed_and_hung_keys_recover_within_two_minutes(lot, incident):
         incident.scheduled_redrive()
     assert (len(incident.handled), incident.parked()) == (120, {})
     assert incident.ahead_s <= 120  # Simulated time.
+
+
+def test_a_manual_redrive_ends_the_workers_pause(incident):
+    incident.send("alice", bad(1))
+    lot = open_lot(incident.store, CONSUMER, SystemClock())
+    lot.write_note(REDRIVE_PAUSE_NOTE, "paused")
+    incident.run(*REDRIVE, "--dry-run", lot=WORKER)
+    assert lot.read_note(REDRIVE_PAUSE_NOTE)
+    incident.run(*REDRIVE, lot=WORKER)
+    assert not lot.read_note(REDRIVE_PAUSE_NOTE)
 
 
 def test_a_key_with_a_longer_hold_is_retried_when_it_expires(incident):

@@ -11,7 +11,7 @@ from shardlane_cli.concurrency import concurrently
 from shardlane_cli.lot import Lot
 from shardlane_cli.terminal import Progress, counted
 
-BUSY_WAITS_S = (0.5, 1, 2, 4)
+BUSY_WAITS_S = (0.5, 1, 2, 4, 8, 16)
 """A scheduled retry of a failing record holds its key only briefly."""
 
 

@@ -30,6 +30,8 @@ TIMEOUT_S = 60
 """For one call. Enough to write the largest Kinesis record to a throttled partition."""
 RENEW_MS = 5_000
 PAGE_RECORDS = 50
+PAGE_BYTES = 1_000_000
+"""More than one item can hold, so that a page of one record is the key's last."""
 MAX_LATE_RECORDS = 1_000
 """An erasure stops after it has deleted this many records that arrived while it was running."""
 
@@ -147,7 +149,8 @@ class KeyEditor:
         return self.is_lifted
 
     def _page(self, limit: int) -> list[Parked]:
-        return self._call(self._store.parked, self._key.consumer, self._key.key_hash, limit)
+        key = self._key
+        return self._call(self._store.parked, key.consumer, key.key_hash, limit, "", PAGE_BYTES)
 
     def _with_payload(self, old: Parked, payload: bytes) -> Parked:
         if old.whole_event:
