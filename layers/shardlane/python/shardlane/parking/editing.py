@@ -117,7 +117,7 @@ class KeyEditor:
         """Delete a record that was read under this hold."""
         if not self._call(self._store.remove, record):
             # The response to a successful attempt was lost, before the payload was deleted.
-            self._call(self._store.delete_payload, record)
+            self._delete_payload(record)
         self._tries = UNTRIED
         self.deleted += 1
 
@@ -131,8 +131,7 @@ class KeyEditor:
         while self.deleted <= depth + MAX_LATE_RECORDS and not self.is_lifted:
             page = self._page(PAGE_RECORDS)
             for record in page[1:] or page:
-                if record.data is None:
-                    self._call(self._store.delete_payload, record)
+                self._delete_payload(record)
                 self._call(self._store.remove, record)
                 self.deleted += 1
             if len(page) <= 1 and not self.lift():
@@ -147,6 +146,11 @@ class KeyEditor:
                 self._store.key, key.consumer, key.key_hash
             )
         return self.is_lifted
+
+    def _delete_payload(self, record: Parked) -> None:
+        # The method is optional, because stores of earlier releases lack it.
+        if record.data is None and hasattr(self._store, "delete_payload"):
+            self._call(self._store.delete_payload, record)
 
     def _page(self, limit: int) -> list[Parked]:
         key = self._key
