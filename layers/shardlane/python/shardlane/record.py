@@ -249,17 +249,18 @@ class Record(Mapping[str, Any]):
     def from_event(event: Any) -> Record:
         """Create a record from one entry of a Lambda event's ``Records``."""
         kinesis = event["kinesis"]
+        record, kind = _new(_Writable), _OfEvent
         try:
-            record = _new(_OfEvent)
-            _set_data(record, from_base64(kinesis["data"], strict_mode=True))
+            record.data = from_base64(kinesis["data"], strict_mode=True)
         except (KeyError, TypeError, ValueError):
-            record = _new(_WithMalformedData)
+            kind = _WithMalformedData
         if ("subSequenceNumber" in kinesis or OURS in event) and sub_sequence_number_of(event):
             event = _numbered(event, sub_sequence_number_of(event))
         key = kinesis.get("partitionKey")
-        _set_event(record, event)
-        _set_sequence_number(record, kinesis["sequenceNumber"])
-        _set_partition_key(record, key if type(key) is str else None)
+        record._event = event
+        record.sequence_number = kinesis["sequenceNumber"]
+        record.partition_key = key if type(key) is str else None
+        record.__class__ = kind  # type: ignore[assignment]
         return record
 
     def inner(self, sub_sequence_number: int, partition_key: str, data: bytes) -> Record:
@@ -311,13 +312,13 @@ class Record(Mapping[str, Any]):
         """
         data = self.data
         try:
-            # raw_decode skips encoding detection and the search for surrounding whitespace, which
+            # scan_once skips encoding detection and the search for surrounding whitespace, which
             # together cost more than parsing a small document.
             text = data.decode()
-            value, end = _decode_document(text)
+            value, end = _decode_document(text, 0)
             if end == len(text):
                 return value
-        except (ValueError, RecursionError):
+        except (StopIteration, ValueError, RecursionError):
             pass
         try:
             return json.loads(data)
@@ -488,6 +489,14 @@ class _OfEvent(Record):
     value = None
 
 
+class _Writable(Record):
+    """A record while ``from_event`` fills it. Plain assignments are faster than any setter."""
+
+    __slots__ = ()
+    __setattr__ = object.__setattr__
+    __delattr__ = object.__delattr__
+
+
 class _WithMalformedData(_OfEvent):
     __slots__ = ()
 
@@ -500,10 +509,7 @@ _SET: dict[str, Callable[[Record, Any], None]] = {
 }
 _new = object.__new__
 _set_event = _SET["_event"]
-_set_sequence_number = _SET["sequence_number"]
-_set_partition_key = _SET["partition_key"]
-_set_data = _SET["data"]
-_decode_document = json.JSONDecoder().raw_decode
+_decode_document = json.JSONDecoder().scan_once  # type: ignore[attr-defined]
 
 
 @cache
