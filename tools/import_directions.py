@@ -42,6 +42,8 @@ class Rule:
     """Whether files may name those beside them without the package: ``from .metrics import``."""
     open_world: bool = False
     """True where any third-party package is fine and only our own are restricted."""
+    forbidden: tuple[str, ...] = ()
+    """Exceptions to all of the above."""
 
 
 RULES = (
@@ -49,13 +51,24 @@ RULES = (
         "layers/shardlane/python/shardlane",
         "shardlane",
         (POWERTOOLS,),
-        lazily=("boto3", "botocore", "msgspec", "pydantic", "rich", "yaml"),
+        lazily=("boto3", "botocore", "msgspec", "prometheus_client", "pydantic", "rich", "yaml"),
         entries=(
             "shardlane",
             "shardlane.measurement.latency",
             "shardlane.policy",
             "shardlane.clock",
         ),
+    ),
+    # The worker and the parking lot share rules with Lambda, but not its batch code.
+    *(
+        Rule(
+            f"layers/shardlane/python/shardlane/{name}",
+            "shardlane",
+            (),
+            open_world=True,
+            forbidden=("shardlane.batch", "shardlane.processor"),
+        )
+        for name in ("consumer", "parking")
     ),
     Rule("functions", "", ("boto3", "botocore", POWERTOOLS, "shardlane")),
     Rule("cli/shardlane_cli", "shardlane_cli", ("shardlane",), open_world=True),
@@ -97,6 +110,8 @@ def _is_type_checking(node: ast.AST) -> bool:
 
 def allowed(module: str, rule: Rule) -> bool:
     root = module.split(".")[0]
+    if any(module == name or module.startswith(name + ".") for name in rule.forbidden):
+        return False
     if root in sys.stdlib_module_names or (rule.itself and root == rule.itself):
         return True
     if any(module == name or module.startswith(name + ".") for name in rule.top_level):

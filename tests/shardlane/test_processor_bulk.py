@@ -9,8 +9,9 @@ from contextlib import closing
 import pytest
 from pydantic import BaseModel
 
-from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, SettingsError
+from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, PartialFailure, SettingsError
 from tests.support.entries import Context, event_of, reported
+from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
 
 
@@ -133,3 +134,86 @@ def test_every_record_is_written_once_and_in_key_order(workers, method):
 def test_an_invalid_size_is_rejected(size):
     with pytest.raises(SettingsError, match="bulk_size must be an integer from 1 to 10,000, got"):
         KeyedBatchProcessor(bulk_size=size)
+
+
+def test_an_aggregate_is_written_in_bulk_again_after_an_outage():
+    app, table = Deployment(bulk_size=500), Table(range(400), ConnectionError)
+    event = event_from([("a", packed([("a", b'{"n": %d}' % n) for n in range(400)]))])
+    assert reported(app.function(table.insert)(event, Context())) == 0
+    app.clock.now_s += 20
+    table.bad, table.calls = set(), []
+    assert reported(app.function(table.insert)(event, Context())) is None
+    assert (table.rows, len(table.calls)) == (list(range(400)), 2)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+def test_a_long_outage_is_not_split(workers):
+    app, table = Deployment(bulk_size=100, workers=workers), Table(range(100), ConnectionError)
+    for _ in range(10):
+        app.function(table.insert)(event_from([(f"k{n}", {"n": n}) for n in range(100)]), Context())
+        app.clock.now_s += 10
+    assert len(table.calls) <= 100
+
+
+class PartialTable(Table):
+    def insert(self, records):
+        rows = [record.json()["n"] for record in records]
+        self.calls.append(rows)
+        self.rows += [row for row in rows if row not in self.bad]
+        if errors := {at: self.error("rejected") for at, row in enumerate(rows) if row in self.bad}:
+            raise PartialFailure(errors)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+def test_rejected_records_are_retried_together_and_then_parked(workers):
+    app, table = Deployment(bulk_size=6, workers=workers), PartialTable([0, 3])
+    assert reported(app.function(table.insert)(event_of("abcdef"), Context())) is None
+    assert table.calls == [[0, 1, 2, 3, 4, 5], [0, 3], [0, 3]]
+    assert app.parked() == {"a": 1, "d": 1}
+
+
+def test_a_record_behind_a_rejected_one_is_parked_with_a_warning(caplog):
+    app, table = Deployment(bulk_size=6), PartialTable([1])
+    app.function(table.insert)(event_of("aaab"), Context())
+    assert app.parked() == {"a": 2}
+    assert "unique_keys=True" in caplog.text
+
+
+@pytest.mark.parametrize("method", ["insert", "insert_async"])
+@pytest.mark.parametrize("workers", [1, 4])
+def test_unique_keys_keeps_order_in_a_sink_that_accepts_part_of_a_call(workers, method):
+    for seed in range(20):
+        rng = random.Random(seed)
+        keys = "".join(rng.choices("abcdefgh", k=50))
+        table = PartialTable(rng.sample(range(50), 4))
+        app = Deployment(bulk_size=rng.randint(1, 10), workers=workers, unique_keys=True)
+        function = app.function(getattr(table, method))
+        assert reported(function(event_of(keys), Context())) is None, seed
+        while table.bad:
+            table.bad.pop()
+            app.redrive(function)
+        assert sorted(table.rows, key=keys.__getitem__) == sorted(range(50), key=keys.__getitem__)
+
+
+@pytest.mark.parametrize("size", [None, 1, 3])
+@pytest.mark.parametrize(
+    "errors",
+    [
+        {},
+        None,
+        [0],
+        {3: Drop("x")},
+        {-1: Drop("x")},
+        {"0": Drop("x")},
+        {0: "text"},
+        {0: ValueError},
+    ],
+)
+def test_an_invalid_partial_failure_settles_nothing(errors, size):
+    def insert(records):
+        raise PartialFailure(errors)
+
+    app = Deployment(policy=lambda lot: FailurePolicy.drop(), bulk_size=size)
+    assert reported(app.function(insert)(event_of("abc"), Context())) == 0
+    assert app.processor.outcome.unsettled == 3
+    assert ("must" if size else "bulk handler") in app.processor.outcome.first_failures[0].reason

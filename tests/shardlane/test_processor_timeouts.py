@@ -155,3 +155,18 @@ def test_the_entrypoint_supplies_the_deadline_if_the_function_omits_the_context(
         return process_partial_response(event, lambda _: app.clock.sleep_s(14), app.processor)
 
     assert reported(function(event_of("abc"), Context())) == 2
+
+
+def test_a_record_is_not_dropped_for_the_time_of_the_functions_own_setup():
+    app, context = Deployment(policy=lambda lot: FailurePolicy.drop()), Context(3_000)
+
+    def slow_setup(event):
+        context.left_ms = 200
+        return event
+
+    def handler(record):
+        app.clock.now_s += 0.15
+        wait()
+
+    assert reported(app.function(handler, slow_setup)(event_of("a"), context)) == 0
+    assert app.processor.outcome.dropped == 0

@@ -6,12 +6,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from random import Random
 from threading import Lock
+from types import SimpleNamespace
 from typing import Any, Literal, Protocol
+from unittest import mock
 
 from aws_lambda_powertools.utilities.batch import (
     BatchProcessor,
@@ -28,9 +31,11 @@ from shardlane import (
     KeyedBatchProcessor,
     Park,
     ParkingLot,
+    PartialFailure,
     Record,
     is_redrive,
 )
+from shardlane.batch.note_stores import MemoryNotes
 from shardlane.errors import RedriveRefused, StoreUnavailable
 from shardlane.policy import OnFailure
 from tests.shardlane.histories.history import Call, Policy, Setting
@@ -55,6 +60,8 @@ class World(Protocol):
     setting: Setting
     ledger: Ledger
     scripts: dict[int, list[Call]]
+    defects: dict[int, Call]
+    durations_s: dict[int, float]
     lot: ParkingLot
     random: Random
 
@@ -76,6 +83,8 @@ class Function:
         """Each with its processor."""
         self._clock: Sandbox | None = None
         """The one in which a handler is running."""
+        self._temporary_folder = MemoryNotes()
+        self._is_reset = False
 
     def close(self) -> None:
         for sandbox, _ in self._warm:
@@ -98,10 +107,15 @@ class Function:
         sandbox, processor = self._free()
         self._clock = sandbox
         ledger.begin(event, self._world.parked_keys(), from_mapping=from_mapping)
+        runtime = {"AWS_LAMBDA_RUNTIME_API": "unused"} if self._world.setting.in_lambda else {}
         try:
-            response, drops = sandbox.run(
-                self._threads, lambda: self._respond(event, sandbox, processor)
-            )
+            with mock.patch.dict(os.environ, runtime):
+                response, drops = sandbox.run(
+                    self._threads, lambda: self._respond(event, sandbox, processor)
+                )
+        except SystemExit:
+            self._is_reset = True
+            raise
         except (RedriveRefused, StoreUnavailable, BatchProcessingError):
             raise
         except Exception as error:  # whatever else it is, it should not be
@@ -113,7 +127,7 @@ class Function:
     def _free(self) -> tuple[Sandbox, Any]:
         """A warm sandbox and its processor, or new ones."""
         for sandbox, processor in self._warm:
-            if sandbox.free:
+            if sandbox.free and not self._world.setting.moves:
                 return sandbox, processor
         world = self._world
         sandbox = Sandbox(world.now_s, world.setting.timeout_s)
@@ -124,7 +138,10 @@ class Function:
         """The response, and how many records the processor counts as dropped."""
         if self._kind == "powertools":
             return process_partial_response(event, self._handler(), processor), 0
-        drops = []
+        drops, setting = [], self._world.setting
+        if self._is_reset:
+            self._is_reset = False
+            sandbox.sleep_s(setting.init_share * setting.timeout_s)
 
         def function(event: dict[str, Any], context: Any) -> Any:
             response = process_partial_response(event, self._handler(), processor, context)
@@ -133,12 +150,17 @@ class Function:
 
         if self._world.setting.entrypoint:
             function = processor.entrypoint(function)
-        response = function(event, sandbox)
+        response = function(
+            event,
+            SimpleNamespace(get_remaining_time_in_millis=sandbox.get_remaining_time_in_millis),
+        )
         return response, 0 if is_redrive(event) else drops[0]
 
     def _handler(self) -> Callable[[Any], Any]:
         if self._kind == "powertools":
             return self._handle_powertools
+        if self._world.setting.bulk_size:
+            return self._write_async if self._world.setting.handler == "async" else self._write
         return self._handle_async if self._world.setting.handler == "async" else self._handle
 
     def _processed_by(self, sandbox: Sandbox) -> Any:
@@ -154,9 +176,15 @@ class Function:
             clock=sandbox,
             draw=world.random.random,
             logger=_silent,
+            bulk_size=setting.bulk_size,
         )
         processor.metrics = None  # they go to standard output
         processor._runner.loop = sandbox.loop
+        processor._runner.watch = sandbox.watch
+        processor._runner.environment_notes = self._temporary_folder
+        if setting.moves:
+            processor._runner.environment_notes = MemoryNotes()
+            processor._runner.policies.lot = world.lot
         return processor
 
     # Handlers
@@ -179,7 +207,7 @@ class Function:
             if call == "hang":
                 # The caller may leave while this thread goes on, and then decides about it.
                 self._world.ledger.hang(number)
-            sandbox.sleep_s(self._before_s(call))
+            sandbox.sleep_s(self._before_s(call, number))
             self._affect(number, call)
             sandbox.sleep_s(self._after_s(call))
 
@@ -187,9 +215,53 @@ class Function:
         number = record.json()["n"]
         call = self._next_call(number)
         with self._noted(number, call):
-            await asyncio.sleep(self._before_s(call))
+            await asyncio.sleep(self._before_s(call, number))
             self._affect(number, call)
             await asyncio.sleep(self._after_s(call))
+
+    def _write(self, records):
+        with self._bulk_call(records) as seconds:
+            self._running().sleep_s(seconds)
+
+    async def _write_async(self, records):
+        with self._bulk_call(records) as seconds:
+            await asyncio.sleep(seconds)
+
+    @contextmanager
+    def _bulk_call(self, records):
+        """Yield the duration of the call. The sink then writes all records or none, unless it names
+        those that it rejects, including the later records of their keys."""
+        ledger, setting = self._world.ledger, self._world.setting
+        calls = {n: self._next_call(n) for n in (record.json()["n"] for record in records)}
+        failing = {n: call for n, call in calls.items() if call in (*_ERRORS, "drop", "park")}
+        blamed = {}
+        with self._lock:
+            for number in calls:
+                ledger.start(number, together=calls)
+                if len(calls) == 1 and calls[number] == "hang":
+                    ledger.hang(number)
+        try:
+            yield max(
+                setting.bulk_share * setting.timeout_s, *map(self._before_s, calls.values(), calls)
+            )
+            if failing and not setting.names_failures:
+                blamed = failing if len(calls) == 1 else {}
+                self._affect(*next(iter(failing.items())))
+            errors, blocked = {}, set()
+            for index, (number, call) in enumerate(calls.items()):
+                key = records[index].partition_key
+                try:
+                    self._affect(number, "runtime" if key in blocked else call)
+                except Exception as error:
+                    errors[index] = error
+                    blamed |= {} if key in blocked else {number: call}
+                    blocked.add(key)
+            if errors:
+                raise PartialFailure(errors)
+        finally:
+            with self._lock:
+                for number in calls:
+                    ledger.end(number, blamed.get(number))
 
     def _running(self) -> Sandbox:
         assert self._clock is not None
@@ -197,7 +269,7 @@ class Function:
 
     def _next_call(self, number: int) -> Call | None:
         script = self._world.scripts.get(number)
-        return script.pop(0) if script else None
+        return script.pop(0) if script else self._world.defects.get(number)
 
     def _affect(self, number: int, call: Call | None) -> None:
         if call == "exit":
@@ -226,17 +298,22 @@ class Function:
             failure = call
             raise
         except asyncio.CancelledError:
-            failure = "hang"  # cancelled at the margin, whatever it was doing
+            # It was cancelled at the margin, or its process has ended.
+            failure = "hang" if call == "hang" or not self._world.setting.in_lambda else None
             raise
         finally:
             with self._lock:
                 ledger.end(number, failure)
 
-    def _before_s(self, call: Call | None) -> float:
+    def _before_s(self, call: Call | None, number: int) -> float:
         timeout_s = self._world.setting.timeout_s
         if call == "hang":
             return 2 * timeout_s
-        return SLOW_SHARE * timeout_s if call == "slow" else SHORT_S
+        return (
+            SLOW_SHARE * timeout_s
+            if call == "slow"
+            else self._world.durations_s.get(number, SHORT_S)
+        )
 
     def _after_s(self, call: Call | None) -> float:
         return SLOW_SHARE * self._world.setting.timeout_s if call == "slow late" else 0.0

@@ -36,6 +36,10 @@ class Put:
     at_s: float
     keys: tuple[str, ...]
     calls: tuple[Call, ...] = ()
+    defect: tuple[int, Call] | None = None
+    """The index of a record that fails like this until the stream is settled."""
+    share: float = 0.0
+    """The share of the timeout that the calls for all of these records take together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +98,18 @@ class Setting:
     entrypoint: bool = False
     workers: int = 1
     """Of async handlers and threads; a plain one runs on its own."""
+    in_lambda: bool = False
+    init_share: float = 0.0
+    """The share of the timeout that a new process needs before the function is called."""
+    moves: bool = False
+    """Whether every delivery reaches a new execution environment, and there is always a table."""
+    bulk_size: int | None = None
+    bulk_share: float = 0.0
+    """The share of the timeout that a bulk call takes, whatever its size."""
+    names_failures: bool = False
+    """Whether the bulk handler raises ``PartialFailure``."""
+    must_progress: bool = False
+    """Whether it is a breach if the mapping discards a record, or a healthy one is blamed."""
 
 
 Event = Put | Fault | Deed
@@ -125,6 +141,42 @@ def drawn(seed: int) -> History:
     return History(seed, setting, (*timed, *faults))
 
 
+def demanding(seed: int) -> History:
+    """A history with slow calls and lasting defects that meets the conditions for progress."""
+    random = Random(f"{seed}/progress")
+    action: Action = random.choice(["park", "drop"])
+    bulk_size = random.choice([None, None, 64, 500])
+    setting = Setting(
+        batch_size=100,
+        retries=10,
+        # Bisecting can leave a hanging record without another key, and it is then not dropped.
+        bisect=action == "park" and random.random() < 0.5,
+        timeout_s=30.0,
+        policy=Policy(action, attempts=random.choice([1, 3, 30])),
+        handler=random.choice(["plain", "async"]),
+        entrypoint=random.random() < 0.7,
+        workers=random.choice([1, 4]),
+        in_lambda=True,
+        init_share=random.choice([0.0, 0.02, 0.3]),
+        moves=random.random() < 0.3,
+        bulk_size=bulk_size,
+        bulk_share=random.choice([0.0, 0.05, 0.2, 0.33, 0.45]) if bulk_size else 0.0,
+        names_failures=random.random() < 0.3,
+        must_progress=True,
+    )
+    names = [f"k{number}" for number in range(random.choice([1, 3, 30]))]
+    puts = []
+    for _ in range(random.randint(3, 12)):
+        keys = tuple(random.choices(names, k=random.choice([1, 1, 1, 4, 60])))
+        kind: Call = random.choice(["value", "value", "drop", "hang"])
+        if kind == "hang" and len(keys) > 1 and setting.bulk_share > 0.2:
+            kind = "value"  # A documented limit: each step of that search costs a delivery.
+        defect = (random.randrange(len(keys)), kind) if random.random() < 0.25 else None
+        share = 0.0 if bulk_size else random.choice([0.0, 0.0, 0.2, 0.35, 0.48])
+        puts.append(Put(0.0, keys, defect=defect, share=share))
+    return History(seed, setting, (*puts, *(Put(0.0, (f"last{n}",)) for n in range(8))))
+
+
 def _line(event: Event) -> str:
     if isinstance(event, Fault):
         when = "after" if event.late else "before"
@@ -132,6 +184,8 @@ def _line(event: Event) -> str:
     if isinstance(event, Deed):
         return f"  {event.at_s:6.2f} s  {event.kind}"
     calls = f": {', '.join(event.calls)}" if event.calls else ""
+    if event.defect or event.share:
+        calls += f" (defect {event.defect}, {event.share} of the timeout)"
     return f"  {event.at_s:6.2f} s  put {' + '.join(event.keys)}{calls}"
 
 
@@ -159,6 +213,9 @@ def _setting(random: Random, seed: int) -> Setting:
         handler=random.choice(["plain", "async"]),
         entrypoint=Random(f"{seed}/entrypoint").random() < 0.5,
         workers=random.choice([1, 2, 4]),
+        in_lambda=Random(f"{seed}/runtime").random() < 0.6,
+        bulk_size=Random(f"{seed}/bulk").choice([None, None, None, 4]),
+        names_failures=Random(f"{seed}/named").random() < 0.5,
     )
 
 

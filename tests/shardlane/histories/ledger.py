@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,9 +36,6 @@ class InvocationNote:
     """By sequence number, in the event's order: the records in it."""
     from_mapping: bool
     started: set[int] = field(default_factory=set)
-    failures: Counter[int] = field(default_factory=Counter)
-    given_up_on: set[int] = field(default_factory=set)
-    """Failed for good under a policy that drops, or dropped by the handler."""
     parked_keys: set[str] = field(default_factory=set)
     by_hand: set[str] = field(default_factory=set)
     """Keys that the handler parked itself."""
@@ -58,8 +55,12 @@ class Ledger:
         self.given_up: set[int] = set()
         self.counted_drops = 0
         """As the processor counted them."""
+        self.slow: set[int] = set()
         self.trace: list[str] = []
         self._policy = policy
+        self._failures: Counter[int] = Counter()
+        self._droppable: set[int] = set()
+        """Failed for good under a policy that drops, or dropped by the handler."""
         self._is_parked = is_parked
         self._running: dict[str, int] = {}
         self._delivered: dict[str, set[int]] = {}
@@ -91,14 +92,20 @@ class Ledger:
         self._note = InvocationNote(outer, from_mapping, parked_keys=set(parked_keys))
         self.trace.append(f"invoked with {list(outer.values())}")
 
-    def start(self, number: int) -> None:
+    def start(self, number: int, together: Collection[int] = ()) -> None:
         note, key = self._noted(), self.records[number].key
-        note.started.add(number)
+        if not any(each < number and self.records[each].key == key for each in together):
+            note.started.add(number)
         self.trace.append(f"  start {number} ({key})")
-        if key in self._running:
+        self._droppable.discard(number)
+        if key in self._running and self._running[key] not in together:
             self._breach(f"{number} starts while {self._running[key]} of {key} is running")
         self._running[key] = number
-        ahead = [each for each in self._earlier(number) if not self._is_passed(each)]
+        ahead = [
+            each
+            for each in self._earlier(number)
+            if not (each in together or self._is_passed(each))
+        ]
         if ahead:
             self.inversions += 1
             self._breach(f"{number} of {key} starts before {ahead} were handled")
@@ -111,7 +118,7 @@ class Ledger:
     def hang(self, number: int) -> None:
         """Its handler will not return in time."""
         if self._policy.of("hang") == "drop" and self._noted().from_mapping:
-            self._noted().given_up_on.add(number)
+            self._droppable.add(number)
 
     def end(self, number: int, failure: Call | None = None) -> None:
         """``failure`` None: the handler returned, or its process ended."""
@@ -119,13 +126,13 @@ class Ledger:
         if failure is None:
             return
         note = self._noted()
-        note.failures[number] += 1
+        self._failures[number] += 1
         self.trace.append(f"  {number} fails: {failure}")
         if failure == "park":
             note.by_hand.add(self.records[number].key)
-        if failure == "drop" or self._drops(note, number, failure):
-            note.given_up_on.add(number)
-            if self._is_parked(number):
+        if failure == "drop" or self._drops(number, failure):
+            self._droppable.add(number)
+            if self._is_parked(number) and failure != "hang":
                 self.dropped_by_hand(number)  # a redrive logs it, and takes it from the lot at once
 
     def dropped_by_hand(self, number: int) -> None:
@@ -156,7 +163,7 @@ class Ledger:
         """The mapping will not deliver these outer records again."""
         for outer in numbers:
             for number in note.outer[outer]:
-                if number in note.given_up_on and not self.is_settled(number):
+                if number in self._droppable and not self.is_settled(number):
                     self.dropped.add(number)
                 if not self.is_settled(number):
                     self._breach(f"{number} is passed although nobody handled it")
@@ -169,7 +176,7 @@ class Ledger:
             if key in left and number in note.started:
                 self._breach(f"{number} of {key} ran although {left[key]} stays unfinished")
             # One that was dropped may be delivered again with what stays, and handled then.
-            if not self.is_settled(number) and number not in note.given_up_on:
+            if not self.is_settled(number) and number not in self._droppable:
                 left.setdefault(key, number)
 
     def _check_breaker(self, note: InvocationNote, parked_keys: set[str]) -> None:
@@ -215,10 +222,11 @@ class Ledger:
         assert self._note is not None
         return self._note
 
-    def _drops(self, note: InvocationNote, number: int, failure: Call) -> bool:
+    def _drops(self, number: int, failure: Call) -> bool:
         """Whether the policy drops the record now; a redrive tries once."""
         attempts = 1 if self._is_parked(number) else self._policy.attempts
-        final = failure == "hang" or note.failures[number] >= attempts
+        attempts = 1 if number in self.slow else attempts  # Only those that fit are made.
+        final = failure == "hang" or self._failures[number] >= attempts
         return final and failure != "park" and self._policy.of(failure) == "drop"
 
     def _earlier(self, number: int) -> Iterable[int]:
@@ -231,7 +239,7 @@ class Ledger:
             number in self.effects
             or number in self.given_up
             or number in self.dropped
-            or number in self._noted().given_up_on
+            or number in self._droppable
         )
 
 

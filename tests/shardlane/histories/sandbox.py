@@ -6,8 +6,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from shardlane.batch.watchdog import lead_s
 from shardlane_lab.virtual_time import EPOCH_MS, VirtualTimeLoop
 
 T = TypeVar("T")
@@ -32,8 +34,8 @@ class InnerLoop:
     def advance(self, seconds: float) -> None:
         self._loop._jumping.now_s += seconds
 
-    def kill_at(self, at_s: float) -> asyncio.TimerHandle:
-        return self._loop.call_at(at_s, _kill)
+    def call_at(self, at_s, callback) -> asyncio.TimerHandle:
+        return self._loop.call_at(at_s, callback)
 
     def close(self) -> None:
         """Whatever still runs ends at its await, as if its process had."""
@@ -58,6 +60,7 @@ class Sandbox:
         self._outer_s = outer_s
         self._timeout_s = timeout_s
         self._begun_s = 0.0
+        self._watched = []
 
     @property
     def free(self) -> bool:
@@ -73,7 +76,12 @@ class Sandbox:
         return EPOCH_MS + self.monotonic_s() * 1_000.0
 
     def sleep_s(self, seconds: float) -> None:
-        self.loop.advance(seconds)
+        end_s = self.loop.time() + seconds
+        for watch in sorted(self._watched, key=lambda each: each[0]):
+            if watch[0] <= end_s:
+                self.loop.advance(max(0.0, watch[0] - self.loop.time()))
+                self._report(watch)
+        self.loop.advance(max(0.0, end_s - self.loop.time()))
         if self.spent_s >= self._timeout_s:
             raise Killed
 
@@ -81,6 +89,26 @@ class Sandbox:
     def spent_s(self) -> float:
         """Of the invocation's time."""
         return self.loop.time() - self._begun_s
+
+    # A watchdog
+
+    @contextmanager
+    def watch(self, left_s, report, **_):
+        due_s = self.loop.time() + left_s - lead_s(left_s)
+        self._watched.append(watch := (due_s, report))
+        timer = self.loop.call_at(due_s, lambda: self._report(watch))
+        try:
+            yield
+        finally:
+            timer.cancel()
+            self._watched = [each for each in self._watched if each is not watch]
+
+    def _report(self, watch):
+        try:
+            self._watched.remove(watch)
+        except ValueError:
+            return  # Another thread has reported it.
+        watch[1]()
 
     # A context
 
@@ -95,7 +123,7 @@ class Sandbox:
         """
         self.loop.advance(max(0.0, self._outer_s() - self.loop.time()))
         self._begun_s = self.loop.time()
-        timer = self.loop.kill_at(self._begun_s + self._timeout_s)
+        timer = self.loop.call_at(self._begun_s + self._timeout_s, _kill)
         try:
             return threads.submit(invocation).result()
         except (Killed, SystemExit):

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.flows.parking_world import CROWD, FIRE, SPARSE, STORM, played, varied
-from tests.shardlane.histories.history import drawn
+from tests.shardlane.histories.history import demanding, drawn
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import play
 
@@ -22,7 +22,7 @@ _EVERY = 500
 
 def batches_break(seed: int) -> bool:
     logging.disable(logging.CRITICAL)
-    return bool(play(drawn(seed)).breaches)
+    return bool(play(drawn(seed)).breaches or play(demanding(seed)).breaches)
 
 
 def redrives_break(seed: int) -> bool:
@@ -63,7 +63,7 @@ def main() -> int:
     batches = range(given.first, given.first + given.seeds)
     seed = first_breaking(batches_break, batches, given.processes)
     if seed is not None:
-        print(f"seed {seed}\n{breach_of(drawn(seed))}")
+        print(f"seed {seed}\n{breach_of(drawn(seed)) or breach_of(demanding(seed))}")
         return 1
     redrives = range(given.first, given.first + given.redrives)
     seed = first_breaking(redrives_break, redrives, given.processes)

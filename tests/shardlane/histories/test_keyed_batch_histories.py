@@ -8,7 +8,16 @@ from dataclasses import fields, replace
 import pytest
 
 from shardlane_lab.aws.mapping_config import Undocumented
-from tests.shardlane.histories.history import Deed, Fault, History, Policy, Put, Setting, drawn
+from tests.shardlane.histories.history import (
+    Deed,
+    Fault,
+    History,
+    Policy,
+    Put,
+    Setting,
+    demanding,
+    drawn,
+)
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import Played, play
 from tests.support.shrink import shrunk
@@ -27,6 +36,12 @@ def test_random_histories_keep_the_contract(first: int) -> None:
     for seed in range(first, first + BLOCK):
         breach = breach_of(drawn(seed))
         assert breach is None, breach
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_shard_advances_within_ten_retries_despite_slow_calls_and_defects(seed):
+    played = play(demanding(seed))
+    assert played.breaches == (), str(demanding(seed))
 
 
 @pytest.mark.parametrize("seed", range(30))

@@ -24,7 +24,7 @@ from tests.support.packed import packed
 
 CONSUMER = "billing"
 SETTLES_WITHIN_S = 20_000.0
-MOST_REDRIVES = 60
+MOST_REDRIVES = 100
 """Of a key until its lot is empty: every record of it may fail some times, and crash some."""
 HOLD_S = 61.0
 """A redrive holds a key for the consumer's time-out and a minute."""
@@ -70,13 +70,15 @@ class _World:
         self.history, self.setting = history, history.setting
         self.random = Random(f"{history.seed}/play")
         self.scripts: dict[int, list[Call]] = {}
+        self.defects: dict[int, Call] = {}
+        self.durations_s: dict[int, float] = {}
         self._memory = MemoryParkingStore()
         faults = [each for each in history.events if isinstance(each, Fault)]
         self._faulty = FaultyStore(self._memory, faults)
         self.lot = ParkingLot(consumer=CONSUMER, store=self._faulty.store)
         self.ledger = Ledger(self.setting.policy, self._is_parked)
         self._given_up_seen = 0
-        self._parked_ever: set[int] = set()
+        self._parked_ever: set[tuple[str, int]] = set()
         self.function = Function(self, kind)
         self.trial = MappingTrial(self._invoked, self._config(), self._trial_settings())
 
@@ -97,6 +99,9 @@ class _World:
             self.trial.run(max(0.0, event.at_s - self.trial.now_s))
             self._do(event)
         self._settle()
+        if self.setting.must_progress:
+            self._check_progress()
+        self.defects.clear()
         self._drain()
         self._look()
         self.ledger.check_end()
@@ -145,6 +150,15 @@ class _World:
         ]
         data = inner[0][1] if len(inner) == 1 else packed(inner)
         self.scripts[first] = list(put.calls)
+        if put.defect is not None:
+            self.defects[first + put.defect[0]] = put.defect[1]
+        numbers = range(first, first + len(inner))
+        if put.share:
+            self.durations_s |= dict.fromkeys(
+                numbers, put.share * self.setting.timeout_s / len(inner)
+            )
+        if put.share or self.setting.bulk_share:
+            self.ledger.slow.update(numbers)
         number = self.trial.put(data, put.keys[0])
         for place, key in enumerate(put.keys):
             at_s = self.trial.now_s
@@ -170,6 +184,14 @@ class _World:
             self.trial.settle(SETTLES_WITHIN_S)
         except TimeoutError as error:
             self.ledger.breach(str(error))
+
+    def _check_progress(self) -> None:
+        self._look()
+        if self.trial.on_failure:
+            self.ledger.breach(f"the mapping ran out of retries at {min(self.ledger.given_up)}")
+        innocent = self.parked_keys() - {self.ledger.records[each].key for each in self.defects}
+        if innocent:
+            self.ledger.breach(f"the healthy keys {sorted(innocent)} were parked")
 
     # Redrives
 
@@ -199,7 +221,9 @@ class _World:
             return await self.function(event, context)
         finally:
             self._parked_ever |= {
-                number for number in range(len(self.ledger.records)) if self._is_parked(number)
+                (each.sequence_number, each.sub_sequence_number)
+                for key in self._memory.keys(CONSUMER)
+                for each in self._memory.parked(CONSUMER, key.key_hash)
             }
 
     def _look(self) -> None:

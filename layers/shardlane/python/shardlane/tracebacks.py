@@ -5,6 +5,7 @@ The exception object itself never reaches a logger, because its message may repe
 
 from __future__ import annotations
 
+import gc
 import linecache
 import re
 import sys
@@ -23,6 +24,7 @@ _MAX_MESSAGE_CHARACTERS = 10_000
 _MAX_EXCEPTIONS = 5
 _MAX_VALIDATION_ERRORS = 3
 _MAX_FRAMES = 20
+_COLLECTOR_LOCK = threading.Lock()
 _SIGNALS = "shardlane.batch.timer"
 _HANDLER_CALLERS = ("shardlane.calls", "shardlane.batch.executors")
 
@@ -99,6 +101,22 @@ def traceback_of(
     return "\n".join(sections)
 
 
+def frame_of(thread_id: int) -> FrameType | None:
+    """Return the frame that a thread is executing.
+
+    In Python 3.11, the whole process deadlocks if the garbage collector frees a
+    ``threading.local`` during this call, because both take the lock of the thread list.
+    """
+    with _COLLECTOR_LOCK:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames().get(thread_id)
+        finally:
+            if was_enabled:
+                gc.enable()
+
+
 def stack_of(thread_id: int, coroutine: Any = None) -> str:
     """Return where a running call is now, for ``HandlerTimeout``. Any thread can call this.
 
@@ -109,7 +127,7 @@ def stack_of(thread_id: int, coroutine: Any = None) -> str:
         while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
             frames.append((frame, frame.f_lineno))
             coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
-    elif (frame := sys._current_frames().get(thread_id)) is not None:
+    elif (frame := frame_of(thread_id)) is not None:
         frames = list(walk_stack(frame))[::-1]
     return _handler_stack(frames)
 

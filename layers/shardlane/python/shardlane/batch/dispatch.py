@@ -147,13 +147,13 @@ class Dispatcher:
         batch = self.batch
         if not self._has_begun and (batch.is_first or batch.has_time(now_s)):
             return
-        needs_margin = self._resumed and self._resumed.is_stalled and not batch.attempts
-        continues = (
-            batch.is_first
-            and not batch.interrupts
-            and (batch.fits(now_s) or needs_margin)
-            and not (batch.bulk and batch.bulk.has_failed)  # The next delivery knows more.
-        )
+        if batch.bulk is not None and batch.bulk.has_failed:
+            # The note keeps the progress of the search, so it need not risk a timeout.
+            continues = now_s + batch.invocation.longest_call_s < batch.deadline.leave_s
+        else:
+            needs_margin = bool(self._resumed and self._resumed.is_stalled and not batch.attempts)
+            continues = batch.fits(now_s) or needs_margin
+        continues = continues and batch.is_first and not batch.interrupts
         batch.stop_for_time(batch.first_end if continues else 0)
 
     def _gather(self, first: int) -> list[int]:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Hashable
-from contextvars import ContextVar
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar, Token
 from typing import Any
 
 from shardlane.clock import remaining_ms
 
 _current: ContextVar[Invocation] = ContextVar("shardlane.invocation")
 _latest = threading.local()
+_lock = threading.Lock()
 
 
 class Invocation:
@@ -27,6 +29,9 @@ class Invocation:
         self.longest_call_s = 0.0
         self.is_out_of_time = False
         """Whether a batch has left records unstarted, which a later batch must not overtake."""
+        self.is_in_handlers = False
+        self._token: Token[Invocation] | None = None
+        self._watch: AbstractContextManager[None] | None = None
         self._first: tuple[int, object] | None = None
         self._passes: dict[Hashable, int] = {}
 
@@ -34,7 +39,18 @@ class Invocation:
         self._token = _current.set(_current.get(self))
 
     def __exit__(self, *_: object) -> None:
-        _current.reset(self._token)
+        if self._watch is not None:
+            self._watch.__exit__(None, None, None)
+        if self._token is not None:
+            _current.reset(self._token)
+        self._token = self._watch = None
+
+    def watch_function(self, create: Callable[[], AbstractContextManager[None]]) -> None:
+        """Keep a watch until the function returns, if ``entrypoint`` will report that."""
+        with _lock:
+            if self._token is not None and self._watch is None:
+                self._watch = create()
+                self._watch.__enter__()
 
     def begins_with(self, sequence_number: str, event: object) -> bool:
         """Return whether a batch from ``event`` has the lowest record of the first event so far."""

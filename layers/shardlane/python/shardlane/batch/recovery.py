@@ -63,8 +63,7 @@ class Recovery:
                 batch.drop_again(position, Drop(memo["dropped"] or "Drop"))
             if "unfinished" in memo and not (batch.interrupts and is_first):
                 # A timeout acknowledges nothing, so this delivery responds before it risks one.
-                start = batch.records.positions[batch.records.sequence_numbers[position]][0]
-                self._end = min(self._end, max(start, batch.first_end))
+                self._end = min(self._end, max(batch.start_of(position), batch.first_end))
         if batch.bulk is not None:
             self._resume_search(figures["call_s"])
             batch.bulk.separate(list(batch.earlier_attempts))
@@ -89,9 +88,10 @@ class Recovery:
         if "outage_ms" in memo:
             bulk.outages |= dict.fromkeys(suspects, (memo["outage_ms"], batch.credit.successes))
         if memo["splitting"]:
-            self.is_stalled |= suspects[0] < batch.first_end
             parts = int(min(MAX_PARTS, max(2, batch.fair_share_s / max(call_s, 1e-6))))
-            bulk.divide(range(suspects[0]), suspects, max(1, len(suspects) // parts))
+            in_first = sum(each < batch.first_end for each in suspects)
+            count = in_first if in_first > 1 else len(suspects)
+            bulk.divide(range(suspects[0]), suspects[:count], (count + parts - 1) // parts)
         elif epoch_ms(batch.clock) - memo["outage_ms"] >= PROBE_AFTER_S * 1000:
             bulk.separate(suspects[:1])
 
@@ -157,8 +157,7 @@ class Recovery:
             self._is_closed = True
             with batch.lock:
                 if (first := batch.schedule.first_unsettled) < len(batch.results):
-                    start = batch.records.positions[batch.records.sequence_numbers[first]][0]
-                    memos = self._next_memos(self._overruns, start)
+                    memos = self._next_memos(self._overruns, batch.start_of(first))
             self._save(memos)
             self._notebook.delete_expired()
 
@@ -173,14 +172,14 @@ class Recovery:
 
     def _next_memos(self, running: Sequence[RunningCall], start: int) -> dict[int, Memo]:
         """``start`` is the position at which the next delivery begins."""
-        batch, numbers = self._batch, self._batch.records.sequence_numbers
+        batch = self._batch
         memos = defaultdict[int, Memo](Memo)
         unsettled = batch.schedule.first_unsettled
         if running and not batch.schedule.begun:  # The fast path settles its records afterwards.
             unsettled = running[0].group[0]
         for position, reason in batch.dropped.items():
             # The parts of a record cannot be acknowledged separately.
-            if numbers[position] == numbers[start]:
+            if batch.start_of(position) == start:
                 memos[position].update({"dropped": reason, "checksum": self._checksum(position)})
         is_stopped = any(each < batch.first_end for each in batch.stopped)
         if unsettled < batch.first_end and batch.is_first and not is_stopped:

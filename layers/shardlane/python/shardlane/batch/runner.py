@@ -26,7 +26,7 @@ from shardlane.batch.notes import Notebook
 from shardlane.batch.recovery import Recovery
 from shardlane.batch.source_event import SourceEvent
 from shardlane.batch.state import Batch
-from shardlane.batch.timeouts import OnTimeout, report_batch, report_redrive
+from shardlane.batch.timeouts import OnTimeout, report_batch, report_function, report_redrive
 from shardlane.batch.watchdog import Watch
 from shardlane.calls import Call, Handler, bound_to, is_async
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
@@ -69,12 +69,14 @@ class Runner:
         if check_choice("unique_keys", self.unique_keys, (True, False)) and not self.bulk_size:
             raise SettingsError("unique_keys applies to bulk handlers, so it requires bulk_size")
         self.loop = KeptLoop()
-        self.watch: Callable[[float, Callable[[], None]], AbstractContextManager[None]] = Watch
+        self.watch: Callable[..., AbstractContextManager[None]] = Watch
         self.environment_notes: NoteStore = FileNotes()
         self._process_notes = MemoryNotes()
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._redrive_suspects: set[tuple[str, int]] = set()
         self._timeout_s = 0.0
+        self.needs_whole_batch = False
+        """Whether the function has returned a response that cannot report a partial result."""
 
     def invocation(self, context: Any) -> Invocation:
         """Return a context manager for the whole invocation, including the function's own code."""
@@ -96,6 +98,7 @@ class Runner:
             self.policies,
             lot,
             credit=self._credit,
+            is_indivisible=self.needs_whole_batch,
             measures_latency=self.latency_metric,
             **settings,
         )
@@ -142,14 +145,21 @@ class Runner:
         invocation = invocation_of(context)
         if invocation.in_lambda:
             invocation.timeout_s = self._timeout_s = max(invocation.timeout_s, self._timeout_s)
+        deadline = deadline_of(context, self.margin_ms, self.clock.monotonic_s())
+        interrupts = self.interrupt_on_timeout or not invocation.in_lambda
+        if not interrupts:  # A write after the batch must not outlive the invocation either.
+            report = partial(report_function, invocation, self.logger)
+            invocation.watch_function(
+                partial(self.watch, deadline.end_s - deadline.start_s, report, uses_signal=False)
+            )
         return {
             "clock": self.clock,
-            "deadline": deadline_of(context, self.margin_ms, self.clock.monotonic_s()),
+            "deadline": deadline,
             "draw": self.draw,
             "bulk": self.bulk_size and BulkCalls(self.bulk_size, unique_keys=self.unique_keys),
             "source": source,
             "invocation": invocation,
-            "interrupts": self.interrupt_on_timeout or not invocation.in_lambda,
+            "interrupts": interrupts,
         }
 
     def _watching(self, batch: Batch, report: Callable[[], None]) -> AbstractContextManager[None]:
@@ -170,12 +180,19 @@ class Runner:
         call = self._call(handler, context)
         # A crash can be attributed to a record only if nothing else is running.
         workers = 1 if dispatcher.batch.counts_attempts else self.workers
-        if is_async(handler):
-            self.loop.run(run_on_loop(dispatcher, call, workers))
-        elif self.workers > 1:
-            run_on_threads(dispatcher, call, workers)
-        else:
-            run_in_turn(dispatcher, call)
+        dispatcher.batch.invocation.is_in_handlers = True
+        try:
+            if is_async(handler):
+                self.loop.run(run_on_loop(dispatcher, call, workers))
+            elif self.workers > 1:
+                run_on_threads(dispatcher, call, workers)
+            else:
+                run_in_turn(dispatcher, call)
+        except BaseException:
+            dispatcher.close()  # Tasks that remain on the loop must not start another record.
+            raise
+        finally:
+            dispatcher.batch.invocation.is_in_handlers = False
         if dispatcher.batch.has_overtaken:
             self.logger.warning(OVERTAKEN_WARNING)
 

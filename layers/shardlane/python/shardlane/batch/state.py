@@ -82,6 +82,7 @@ class Batch:
         measures_latency: bool = False,
         invocation: Invocation | None = None,
         interrupts: bool = True,
+        is_indivisible: bool = False,
     ) -> None:
         self.records = records
         self.schedule = Schedule(records.keys)
@@ -94,6 +95,7 @@ class Batch:
         self.bulk = bulk
         self.source = source
         self.invocation = invocation or Invocation()
+        self._is_indivisible = is_indivisible
         self.interrupts = interrupts
         """Whether a call is interrupted at the deadline. Otherwise it ends with the process."""
         self.is_first = (
@@ -148,9 +150,18 @@ class Batch:
 
     @cached_property
     def first_end(self) -> int:
-        """The position after the first Kinesis record, which may be an aggregate."""
+        """The position after the first Kinesis record, which may be an aggregate. If the function
+        cannot acknowledge a part of its batch, the whole batch is treated like one aggregate."""
         numbers = self.records.sequence_numbers
+        if self._is_indivisible:
+            return len(numbers)
         return next((at for at, each in enumerate(numbers) if each != numbers[0]), len(numbers))
+
+    def start_of(self, position: int) -> int:
+        """Return where the next delivery begins if this is the first unsettled record."""
+        if position < self.first_end:
+            return 0
+        return self.records.positions[self.records.sequence_numbers[position]][0]
 
     # --- time -----------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from shardlane.batch.dispatch import Dispatcher
+from shardlane.batch.invocation import Invocation
 from shardlane.batch.parking import Parking
 from shardlane.batch.recovery import Recovery
 from shardlane.errors import HandlerTimeout
@@ -39,6 +40,14 @@ def report_batch(
     if batch.counts_attempts:
         parking.end_attempt(position)
     parking.end_aggregate()
+
+
+def report_function(invocation: Invocation, logger: FailureLogger) -> None:
+    if not invocation.is_in_handlers:
+        logger.warning(
+            "The invocation is close to its timeout outside the record handler. "
+            "If the function works after the batch, increase margin_ms."
+        )
 
 
 def report_redrive(dispatcher: Dispatcher, on_timeout: OnTimeout | None) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import faulthandler
 import logging
 import math
 import os
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 
 from shardlane.batch.timer import Alarm
 
@@ -15,7 +17,8 @@ MIN_LEAD_S, MAX_LEAD_S = 0.25, 2.5
 """Running calls are reported a twentieth of the time before the timeout, within these bounds."""
 LAMBDA_KILL_S = 0.1
 """Lambda has this long to end the process itself, so that it reports a timeout and not a crash."""
-EXIT_STATUS = 124
+EXIT_STATUS = 1
+_STDERR = 2
 
 _log = logging.getLogger("shardlane")
 
@@ -25,22 +28,30 @@ def lead_s(left_s: float) -> float:
     return min(left_s / 4, MAX_LEAD_S, max(MIN_LEAD_S, left_s / 20))
 
 
+def _is_managed() -> bool:
+    return os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") == "lambda-managed-instances"
+
+
 class Watch:
     """While it is entered, calls ``report`` on another thread shortly before the timeout, and ends
     the process at the timeout. Managed Instances would let it run beside the next delivery."""
 
-    def __init__(self, left_s: float, report: Callable[[], None]) -> None:
-        self._end_s, self._lead_s = time.monotonic() + left_s, lead_s(left_s)
-        self.due_s = self._end_s - self._lead_s
+    def __init__(
+        self, left_s: float, report: Callable[[], None], *, uses_signal: bool = True
+    ) -> None:
+        self.end_s, self._lead_s = time.monotonic() + left_s, lead_s(left_s)
+        self.due_s = self.end_s - self._lead_s
         self._report = report
+        self._uses_signal = uses_signal
         self._is_reporting = False
         # A regular expression holds the interpreter lock, but lets signal handlers run. The signal
         # is sent only if the watchdog's thread could not run in time to cancel it.
-        self._alarm = Alarm(lambda: time.sleep(self._lead_s + LAMBDA_KILL_S))
+        self._alarm = Alarm(partial(time.sleep, self._lead_s + LAMBDA_KILL_S))
 
     def __enter__(self) -> None:
         _WATCHDOG.add(self)
-        self._alarm.set(self.due_s + self._lead_s / 4 - time.monotonic(), self._lead_s)
+        if self._uses_signal:
+            self._alarm.set(self.due_s + self._lead_s / 4 - time.monotonic(), self._lead_s)
 
     def __exit__(self, *_: object) -> None:
         _WATCHDOG.remove(self)
@@ -51,9 +62,8 @@ class Watch:
         if self._is_reporting:
             os._exit(EXIT_STATUS)
         self._alarm.cancel()
-        is_managed = os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") == "lambda-managed-instances"
         self._is_reporting = True
-        self.due_s = self._end_s + (0.0 if is_managed else LAMBDA_KILL_S)
+        self.due_s = self.end_s + (0.0 if _is_managed() else LAMBDA_KILL_S)
         try:
             threading.Thread(target=self._report, name="shardlane-timeout", daemon=True).start()
         except RuntimeError as error:
@@ -77,6 +87,10 @@ class _Watchdog:
             if not self._is_started:
                 threading.Thread(target=self._run, name="shardlane-watchdog", daemon=True).start()
                 self._is_started = True
+            if not self._watches and _is_managed():
+                # This timer also fires while native code holds the interpreter lock.
+                left_s = max(0.0, watch.end_s - time.monotonic()) + LAMBDA_KILL_S
+                faulthandler.dump_traceback_later(left_s, file=_STDERR, exit=True)
             self._watches.append(watch)
             if watch.due_s < self._wake_s:
                 self._wake_s = watch.due_s
@@ -85,6 +99,8 @@ class _Watchdog:
     def remove(self, watch: Watch) -> None:
         with self._changed:
             self._watches = [each for each in self._watches if each is not watch]
+            if not self._watches and _is_managed():
+                faulthandler.cancel_dump_traceback_later()
 
     def _run(self) -> None:
         with self._changed:
