@@ -9,7 +9,7 @@ from tools import import_directions
 from tools.import_directions import RULES, allowed, eager_breaches, imports
 
 ROOT = Path(__file__).parents[2]
-PACKAGE, FUNCTIONS, CLI, LAB, STACKS, CONSTRUCTS = RULES
+PACKAGE, WORKER, PARKING, FUNCTIONS, CLI, LAB, STACKS, CONSTRUCTS = RULES
 
 
 def test_this_repository_keeps_its_rules() -> None:
@@ -19,6 +19,9 @@ def test_this_repository_keeps_its_rules() -> None:
 @pytest.mark.parametrize(
     ("rule", "module", "expected"),
     [
+        (WORKER, "shardlane.rules", True),
+        (WORKER, "shardlane.batch.state", False),
+        (PARKING, "shardlane.processor", False),
         (PACKAGE, "json", True),
         (PACKAGE, "aws_lambda_powertools.utilities.batch", True),
         (PACKAGE, "boto3", True),

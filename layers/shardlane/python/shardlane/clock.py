@@ -1,7 +1,5 @@
 """Time: the only place in the package that reads a clock or sleeps; an invocation's deadline."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any, NamedTuple, Protocol

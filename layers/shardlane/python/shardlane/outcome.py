@@ -1,7 +1,5 @@
 """The result of processing one batch."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardlane.deprecation import renamed_attribute

@@ -7,8 +7,6 @@
    allows it. Otherwise it stays in the stream.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

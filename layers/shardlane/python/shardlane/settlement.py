@@ -18,6 +18,15 @@ if TYPE_CHECKING:
     from shardlane.parking.keys import ParkedKey
     from shardlane.parking.lot import Lookup, OpenLot, Settled
 
+    class KeySet(Protocol):
+        """The keys that a caller knows or assumes to be parked."""
+
+        def add(self, key: str, /) -> None: ...
+        def discard(self, key: str, /) -> None: ...
+        def __contains__(self, key: str, /) -> bool: ...
+        def __len__(self) -> int: ...
+
+
 LATE_MS = 30_000
 """A record that is alone in its batch and older than this may have been isolated by bisecting."""
 MAX_CRASHES = 2
@@ -26,15 +35,6 @@ DRAIN_FACTOR = 2
 """A batch redrives this many records of a flowing key for each one that it parks."""
 RECOUNT_S = 1.0
 """How long a count of the parked keys is used for ``max_parked_keys``."""
-
-
-class KeySet(Protocol):
-    """The keys that a caller knows or assumes to be parked."""
-
-    def add(self, key: str, /) -> None: ...
-    def discard(self, key: str, /) -> None: ...
-    def __contains__(self, key: str, /) -> bool: ...
-    def __len__(self) -> int: ...
 
 
 def is_late(record: Record, now_ms: float) -> bool:

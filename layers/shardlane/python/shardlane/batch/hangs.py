@@ -5,8 +5,6 @@ suspect then gets an invocation to itself. If it overruns again, the delivery af
 policy. The timeout counts as an outage unless another record succeeded between the two.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from shardlane.batch.failures import Failures

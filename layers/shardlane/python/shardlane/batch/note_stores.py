@@ -59,6 +59,8 @@ class FileNotes:
         self._folder = Path(os.environ.get("TMPDIR") or "/tmp", "shardlane-notes")
 
     def names(self) -> Mapping[str, float]:
+        if not os.access(self._folder, os.F_OK):  # The usual case, without an exception's cost.
+            return {}
         found = {}
         with suppress(OSError), os.scandir(self._folder) as files:
             for file in files:

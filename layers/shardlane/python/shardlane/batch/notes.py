@@ -3,8 +3,6 @@
 A note is named after its first record, so it is found however Lambda divides the batch.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from base64 import b64decode, b64encode
@@ -76,7 +74,7 @@ class Notebook:
 
     def load(self) -> dict[int, Memo]:
         """Return the memos of this batch by position."""
-        if not self._listed:
+        if not any(name.startswith(self._scope) for _, name, _ in self._listed):
             return {}
         names = {self._name(number) for number in self._records.positions}
         oldest_ms, newest = self._clock.wall_ms() - MAX_AGE_MS, dict[str, NoteStore]()
@@ -98,6 +96,8 @@ class Notebook:
 
     def save(self, memos: dict[int, Memo], figures: dict[str, float]) -> None:
         """Replace the note, or delete it if nothing is left to remember."""
+        if not (memos or self._stored):
+            return
         known = {self._id(position): memo for position, memo in memos.items()} | self._later
         kept = {id_: known[id_] for id_ in sorted(known, key=_order)[:MAX_MEMOS]}
         if kept and kept == self._saved:

@@ -6,10 +6,8 @@ for records from the parking lot.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
 from functools import partial
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -47,24 +45,37 @@ STORE_TIMEOUT_S = 30.0
 """How long an unavailable parking store is retried when there is no Lambda context."""
 
 
-@dataclass(eq=False, repr=False, kw_only=True)
 class Runner:
     """The validated settings of a processor, and the state it keeps between invocations."""
 
-    policies: Policies
-    workers: int
-    bulk_size: int | None
-    key: Callable[[Record], object] | None
-    model: Model | None
-    margin_ms: float | None
-    latency_metric: bool
-    clock: Clock
-    draw: Callable[[], float]
-    unique_keys: bool = False
-    interrupt_on_timeout: bool = False
-    logger: FailureLogger = field(default_factory=lambda: logging.getLogger("shardlane"))
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        *,
+        policies: Policies,
+        workers: int,
+        bulk_size: int | None,
+        key: Callable[[Record], object] | None,
+        model: Model | None,
+        margin_ms: float | None,
+        latency_metric: bool,
+        clock: Clock,
+        draw: Callable[[], float],
+        unique_keys: bool = False,
+        interrupt_on_timeout: bool = False,
+        logger: FailureLogger,
+    ) -> None:
+        self.policies = policies
+        self.workers = workers
+        self.bulk_size = bulk_size
+        self.key = key
+        self.model = model
+        self.margin_ms = margin_ms
+        self.latency_metric = latency_metric
+        self.clock = clock
+        self.draw = draw
+        self.unique_keys = unique_keys
+        self.interrupt_on_timeout = interrupt_on_timeout
+        self.logger = logger
         check_choice("interrupt_on_timeout", self.interrupt_on_timeout, (True, False))
         if check_choice("unique_keys", self.unique_keys, (True, False)) and not self.bulk_size:
             raise SettingsError("unique_keys applies to bulk handlers, so it requires bulk_size")

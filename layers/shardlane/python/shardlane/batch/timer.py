@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import signal
 import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Self
+
+# The wrappers in ``signal`` try to turn each handler into an enum, which is slower than the calls.
+_get_handler, _set_handler = _signal.getsignal, _signal.signal
 
 _MIN_DELAY_S = 0.001
 """``setitimer`` treats a delay of zero as a cancellation."""
@@ -51,17 +55,17 @@ class Alarm:
     def close(self) -> None:
         self.cancel()
         if self._signal is not None and self._is_installed():
-            signal.signal(self._signal, signal.SIG_DFL)
+            _set_handler(self._signal, _signal.SIG_DFL)
 
     def _claim(self, number: int) -> bool:
-        if signal.getsignal(number) is not signal.SIG_DFL:
+        if _get_handler(number) != _signal.SIG_DFL:
             return False
         self._signal = number
-        signal.signal(number, self._handle)
+        _set_handler(number, self._handle)
         return True
 
     def _is_installed(self) -> bool:
-        return self._signal is not None and signal.getsignal(self._signal) == self._handle
+        return self._signal is not None and _get_handler(self._signal) == self._handle
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         self._action()
