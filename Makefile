@@ -33,8 +33,10 @@ SHARE ?= 1
 soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)
 	@$(BIN)/python tools/soak.py --share $(SHARE)
 
-peers: setup ## Test with real databases and third-party consumers (see CONTRIBUTING.md)
+peers: setup ## Test with real databases, OpenTofu and third-party consumers (see CONTRIBUTING.md)
 	@$(BIN)/python -m bench.databases
+	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
+	@$(BIN)/python tools/check_terraform.py
 	@$(BIN)/python -m bench.peers.run
 
 rehearse: setup ## Deploy, update and destroy the CDK apps on a local AWS emulator

@@ -54,8 +54,12 @@ nav:
       - Glossary: concepts/glossary.md
   - Guides:
       - Lambda processor: guides/lambda.md
-      - CDK and CloudFormation: guides/cdk.md
+      - Lambda timeouts: guides/timeouts.md
+      - AWS CDK: guides/cdk.md
+      - SAM and Terraform: guides/sam-and-terraform.md
       - Long-running worker: guides/worker.md
+      - Embedding the worker: guides/worker-embedding.md
+      - Worker health: guides/worker-health.md
       - Writing records: guides/producer.md
       - Testing handlers: guides/testing.md
       - Linting mappings: guides/lint.md
@@ -90,6 +94,7 @@ nav:
   - Development:
       - Architecture: development/architecture.md
       - Parking protocol: development/parking-protocol.md
+      - Worker recovery: development/worker-recovery.md
       - Design decisions: development/decisions.md
   - Project:
       - Upgrading: upgrading.md

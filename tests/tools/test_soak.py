@@ -45,3 +45,8 @@ def test_every_file_that_draws_examples_is_among_the_properties() -> None:
     arguments = soak.properties(5, 7).arguments
     assert "tests/lab/kinesis/test_stream_properties.py" in arguments
     assert "--hypothesis-seed=7" in arguments
+
+
+def test_every_soak_file_is_run():
+    files = {str(path.relative_to(soak.ROOT)) for path in soak.ROOT.glob("tests/**/soak_*.py")}
+    assert files <= {argument for each in soak.SOAKS for argument in each.run(1, 1).arguments}
