@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -159,17 +160,20 @@ def test_keys_that_are_not_due_are_redriven_at_the_start_and_on_a_signal(service
     services.create_parking_table("signalled")
     store = DynamoDBParkingStore("signalled", client=services.dynamodb)
 
-    def park(key):
-        store.park_first(parked_key(key, tries=Tries(9, 1, 2**50)), parked(1, key, data=b"1"))
+    def park(key, stream="signalled"):
+        record = replace(parked(1, key, data=b"1"), stream=stream)
+        store.park_first(parked_key(key, tries=Tries(9, 1, 2**50)), record)
 
+    park("carol", "retired")
     park("alice")
     lot = ("--on-failure", "park", "--parking-table", "signalled", "--consumer", CONSUMER)
-    consumer = start("c", services, "signalled", *lot, "--redrive", "--parking-bucket", "unused")
+    options = ("--redrive", "--redrive-stream", "retired", "--parking-bucket", "unused")
+    consumer = start("c", services, "signalled", *lot, *options)
     consumer.until(lambda: "1 of 1 key released" in consumer.said, "first redrive")
     park("bob")
     consumer.send(signal.SIGUSR1)
-    consumer.until_handled(2)
-    assert [each.key for each in consumer.handled] == ["alice", "bob"]
+    consumer.until_handled(3)
+    assert [each.key for each in consumer.handled] == ["carol", "alice", "bob"]
     assert consumer.stop().status == 0
 
 

@@ -8,7 +8,9 @@ import pytest
 
 from shardlane import FailurePolicy, Park, ParkingLot
 from shardlane.consumer import Source, Subscription, by_key, workers
+from shardlane.consumer.timeouts import REDRIVE_PAUSE_NOTE
 from shardlane.errors import HandlerTimeout, SettingsError
+from shardlane.parking.operations import make_due
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.sim.stage import play
 from tests.shardlane.consumer.sim.test_stopping import SHARD, put
@@ -173,6 +175,21 @@ def test_automatic_redrives_end_one_process_in_15_minutes(reason):
         assert len(service.parked) == 12
 
     play(scene, shards=3)
+
+
+async def test_hung_keys_recover_within_two_minutes_of_a_manual_redrive(stage):
+    service = Service(stage, lambda number: number in (1, 3))
+    put(stage, 5)
+    service.start()
+    await asyncio.sleep(200)
+    assert service.store.read_note("app", REDRIVE_PAUSE_NOTE)
+    await stage.stop(service.subscription)
+    fixed = stage.start(on_failure=service.policy, handler_timeout_s=600)
+    for key in service.parked.values():  # These are the requests of `shardlane redrive --all`.
+        assert make_due(service.store, key)
+    service.store.delete_note("app", REDRIVE_PAUSE_NOTE)
+    await asyncio.sleep(120)
+    assert fixed.stats().counters.redriven == 2
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
 from shardlane.consumer.threads import loop_clock
-from shardlane.consumer.timeouts import Timeouts
+from shardlane.consumer.timeouts import Takeover, Timeouts
 from shardlane.consumer.watchdog import Watchdog
 from shardlane.consumer.worker_pools import TaskWorkers, ThreadWorkers, WorkerPool
 from shardlane.order_key import KeyFunction
@@ -107,7 +107,7 @@ class Run:
         self._workers = self._new_workers(handler)
         self._timed_out: asyncio.Future[None] = self._loop.create_future()
         self.watchdog = self._new_watchdog()
-        self._taken_s: dict[str, float] = {}
+        self._taken: dict[str, Takeover] = {}
         self._sync: ShardSync
         self._coordinator: LeaseCoordinator | None = None
 
@@ -157,7 +157,7 @@ class Run:
                 redriver=parking.redriver,
                 slots=self._workers.slots,
                 timeout_s=timeout_s,
-                leading_s=self._leading_s,
+                first_shard=self._first_shard,
             )
             parking.redriver.key_filter = timeouts.redrive_filter
         return Watchdog(
@@ -174,11 +174,11 @@ class Run:
         if not self._timed_out.done():
             self._timed_out.set_result(None)
 
-    def _leading_s(self) -> float | None:
+    def _first_shard(self) -> Takeover | None:
         coordinator = self._coordinator
         if coordinator is None or (first := coordinator.first_shard_id) not in coordinator.shards:
             return None
-        return self._clock_s() - self._taken_s[first]
+        return self._taken[first]
 
     def _new_parking(self) -> Parking | None:
         policies = self._settings.policies
@@ -240,7 +240,7 @@ class Run:
             self.parking.client.transactions.access = self._sync.access
 
         def consumer_of(held: HeldLease) -> ShardConsumer:
-            self._taken_s[held.lease.shard_id] = self._clock_s()
+            self._taken[held.lease.shard_id] = Takeover(self._clock_s(), bool(held.lease.switches))
             consumer: ShardConsumer = ShardConsumer(
                 held=held,
                 sync=self._sync,

@@ -31,7 +31,7 @@ from shardlane.consumer.redrive import Redriver
 from shardlane.consumer.watchdog import Slot, WatchedCall
 from shardlane.credit import Credit
 from shardlane.errors import ParkingError
-from shardlane.parking.keys import MINUTE_MS, SKEW_MS, ParkedKey, key_hash
+from shardlane.parking.keys import MINUTE_MS, SKEW_MS, UNTRIED, ParkedKey, key_hash
 from shardlane.parking.lot import OpenLot
 from shardlane.parking.records import new_token
 
@@ -63,6 +63,13 @@ class Hang(NamedTuple):
     stack: str
 
 
+class Takeover(NamedTuple):
+    """When a lease was taken, and whether its previous owner failed to release it."""
+
+    at_s: float
+    had_expired: bool
+
+
 @dataclass(slots=True)
 class _Note:
     hangs: list[Hang]
@@ -82,8 +89,8 @@ class Timeouts:
     redriver: Redriver
     slots: Sequence[Slot]
     timeout_s: float
-    leading_s: Callable[[], float | None]
-    """Returns how long this process has owned the stream's first shard, or None if it does not."""
+    first_shard: Callable[[], Takeover | None]
+    """Describes this process's lease of the stream's first shard, if it has that lease."""
 
     def __post_init__(self) -> None:
         self._inherited: dict[ShardProgress, _Note] = {}
@@ -218,7 +225,8 @@ class Timeouts:
         Only one process tries failing keys, because several would hang before any of them could
         pause the others. It waits until a call of its predecessor would have timed out.
         """
-        leading_s, lot = self.leading_s(), await self.client.open()
+        lease, now_s = self.first_shard(), self.client.clock.monotonic_s()
+        lot = await self.client.open()
         text = await self.client.call(lot.read_note, REDRIVE_PAUSE_NOTE)
         until_ms, pauses_all_keys = _parse_pause(text)
         is_paused = self.client.clock.wall_ms() < until_ms
@@ -226,9 +234,11 @@ class Timeouts:
         def may_try(key: ParkedKey) -> bool:
             if is_paused and (pauses_all_keys or key.is_suspect):
                 return False
-            if leading_s is None or self.leading_s() is None:
+            if lease is None or self.first_shard() != lease:
                 return key.flowing and not key.is_suspect
-            return not key.is_suspect or leading_s > self.timeout_s + _PROBE_S
+            if not key.is_suspect or (key.tries == UNTRIED and not lease.had_expired):
+                return True  # An operator's request after a deployment must not wait.
+            return now_s > lease.at_s + self.timeout_s + _PROBE_S
 
         return may_try
 

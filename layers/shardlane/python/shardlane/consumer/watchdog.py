@@ -90,12 +90,14 @@ class Watchdog:
             self._run_on_loop()
 
     def stop(self) -> None:
-        """End the watchdog as soon as no timed-out call is running."""
+        """End the watchdog as soon as no call needs ``protect``."""
         self._stopped.set()
 
     @property
     def _is_needed(self) -> bool:
-        return not self._stopped.is_set() or any(x.timed_out and x.call for x in self.slots)
+        if not self._stopped.is_set():
+            return True
+        return self.timeout_s is not None and any(slot.call for slot in self.slots)
 
     def _run(self) -> None:
         while not self._stopped.wait(self._interval_s):
