@@ -2,7 +2,7 @@
 
 import base64
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
@@ -47,6 +47,24 @@ def test_acknowledging_a_batch_that_ran_out_of_time_fails_the_invocation():
     app = Deployment()
     with pytest.raises(ShardlaneError, match="not processed"):
         respond(OK, app.processor, [1] * 40, lambda record: app.clock.sleep_s(1))
+
+
+def test_a_function_with_its_own_response_gets_the_whole_timeout_for_a_retry(
+    monkeypatch, tmp_path
+):
+    monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "127.0.0.1:9")
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    app = Deployment()
+    app.processor._runner.watch = lambda *args, **kwargs: nullcontext()
+
+    def work(record):
+        app.clock.sleep_s(record.json())
+
+    with pytest.raises(ShardlaneError, match="not processed"):
+        respond(OK, app.processor, [14, 14, 1], work)
+    with suppress(ShardlaneError):  # The first retry can still trust its estimate.
+        respond(OK, app.processor, [14, 14, 1], work)
+    assert respond(OK, app.processor, [14, 14, 1], work) is OK
 
 
 def test_acknowledging_an_outage_fails_the_invocation_although_a_key_was_parked():

@@ -135,6 +135,8 @@ class Entrypoint:
 
             acknowledgement = Acknowledgement(response, call.processed)
             if call.source.is_from_stream:
+                # Stopping early cannot help a function that is unable to report where it stopped.
+                self._runner.needs_whole_batch = not is_reported
                 acknowledgement.check(self._logger)
             repeated = acknowledgement.repeated_keys()
             for batch in batches:
