@@ -1,5 +1,6 @@
 """Consecutive deliveries in Lambda, where a timeout ends the process. Time is virtual."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Outage, ParkingLot
 from shardlane.errors import HandlerTimeout, StoreUnavailable
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.histories.sandbox import Sandbox
 from tests.shardlane.parking.hooked_store import hooked
@@ -54,6 +56,7 @@ class Function:
             self.processor = KeyedBatchProcessor(
                 on_failure=self.policy, clock=self.process, draw=lambda: 0.3, **self.settings
             )
+            self.processor._runner.loop = self.process.loop
             self.processor._runner.watch = self.process.watch
 
         def run():
@@ -261,3 +264,27 @@ def test_a_drop_by_one_handler_does_not_apply_to_another(deploy):
     function.function = both
     assert function.deliver(aggregate(rows(2)), 2) == [0, 0]
     assert audited == [0, 1, 0, 1]
+
+
+def test_a_redrive_does_not_overtake_an_unwritten_record_behind_a_hang(deploy):
+    function = deploy(None, workers=2)
+
+    async def read(record):
+        await asyncio.sleep(HANG if record.json() < 0 else 0)
+        if record.json() == 2 and function.now_s < 30:
+            raise LookupError("not found yet")
+        return record.json()
+
+    def write_after_the_batch(event, context):
+        results = function.processor(event["Records"], read, context).process()
+        function.committed += [row for status, row, _ in results if status == "success"]
+        return function.processor.response()
+
+    function.function, pairs = write_after_the_batch, [("x", -1), ("a", 1), ("a", 2)]
+    assert function.deliver(pairs, 2) == [TIMEOUT, TIMEOUT]
+    function.now_s += 60
+    function.invoke(redrive_event())
+    assert function.deliver(pairs)[-1] is None
+    function.now_s += 400
+    function.invoke(redrive_event())
+    assert function.committed == [1, 2]

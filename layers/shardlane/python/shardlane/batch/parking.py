@@ -16,6 +16,7 @@ from shardlane.tracebacks import reason_of
 
 _WHOLE_AGGREGATE = 999_999_999
 """A sub-sequence number that no real record has."""
+MAX_RECOVERY_TIMEOUTS = 10
 DEFAULT_HOLD_MS = 60_000.0
 """How long the function is assumed to keep running when there is no Lambda context."""
 
@@ -118,13 +119,18 @@ class Parking:
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
         to write. Only ``entrypoint`` knows when the function returns."""
-        if self.batch.source is None:
+        batch = self.batch
+        if batch.source is None:
             return 0.0
-        is_first = self._first_positions[self.batch.records.keys[position]] == position
-        is_first &= position not in self.batch.key_errors  # Its key may be that of any record.
-        if is_first and not self.batch.source.is_partly_processed:
+        # If the key function failed, the record's key may be that of any earlier record.
+        first = self._first_positions[batch.records.keys[position]]
+        is_first = first == position and position not in batch.key_errors
+        if is_first and not batch.source.is_partly_processed:
             return 0.0
-        left_s = self.batch.deadline.answer_s - self.batch.clock.monotonic_s()
+        left_s = batch.deadline.answer_s - batch.clock.monotonic_s()
+        if not batch.interrupts and batch.schedule.first_unsettled < position:
+            # If that record hangs, several deliveries end before one reaches this key again.
+            left_s += MAX_RECOVERY_TIMEOUTS * batch.invocation.timeout_s
         return DEFAULT_HOLD_MS if isinf(left_s) else max(1.0, left_s * 1000)
 
     @cached_property
