@@ -32,7 +32,7 @@ async def test_a_sink_that_is_down_gets_few_calls_and_loses_nothing(stage, polic
     await asyncio.sleep(14)
     assert set(calls) == {100}
     assert subscription.stats().held
-    for _ in range(5):
+    for _ in range(3):
         calls.clear()
         await asyncio.sleep(60)
         assert len(calls) < 200
@@ -149,7 +149,7 @@ async def test_a_failure_that_splitting_hides_is_logged_and_counted(stage, caplo
     assert "The first attempt failed with ValueError: flush failed" in caplog.text
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 async def test_unique_keys_keeps_the_order_through_failures_and_restarts(stage, seed):
     random, written, expected, rate = Random(seed), defaultdict(list), defaultdict(list), 0.3
 

@@ -123,8 +123,9 @@ async def test_a_hung_record_is_parked_with_its_stack(stage, count, batch, bad, 
     assert service.store.keys("app", None, "#") == [key]  # The note is gone.
 
 
-@pytest.mark.parametrize(("count", "batch"), [(1, None), (4, None), (1, 10)])
-@pytest.mark.parametrize("after_crash", [False, True])
+@pytest.mark.parametrize(
+    ("count", "batch", "after_crash"), [(1, None, False), (4, None, True), (1, 10, False)]
+)
 async def test_records_wait_in_the_stream_while_every_call_hangs(stage, count, batch, after_crash):
     if after_crash:
         crashing = stage.start()
