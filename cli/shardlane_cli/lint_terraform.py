@@ -162,7 +162,7 @@ def _function(plan: Plan, mapping: Resource) -> dict[str, Any]:
         target = plan.referenced(target, "function_name")
     name = function_name(str(mapping.values.get("function_name"))).partition(":")[0]
     named = (each for each in plan.resources.values() if each.values.get("function_name") == name)
-    candidates = [target] if target else named
+    candidates = [target, *named] if target else named
     return next((each.values for each in candidates if each.type == "aws_lambda_function"), {})
 
 

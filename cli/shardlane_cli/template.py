@@ -46,7 +46,9 @@ def parse_template(text: str, path: str) -> Template:
 
 
 def parse_document(text: str, path: str) -> Any:
-    if text.lstrip().startswith("{"):
+    if not text.strip():
+        raise InputError(path, "not a CloudFormation template or a plan: the input is empty")
+    if text.lstrip().startswith(("{", "//", "/*")):
         return parse_json(text, path)
     return parse_yaml(text, path, loader=TemplateLoader)
 

@@ -258,7 +258,7 @@ def test_no_template_makes_it_fail(type_: str, properties: Any) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "has no Resources"),
+        ("", "the input is empty"),
         ("{", "t.yaml:1: invalid JSON"),
         ("{}", "has no Resources"),
         ("a: [", "invalid YAML"),

@@ -150,6 +150,13 @@ def test_other_terraform_files_get_the_command_to_run(tmp_path, capsys):
         assert "terraform show -json tfplan" in " ".join(capsys.readouterr().err.split())
 
 
+@pytest.mark.parametrize(("text", "cause"), [("", "empty"), ("// plan\n{}", "comments")])
+def test_a_damaged_export_names_the_cause(tmp_path, capsys, text, cause):
+    (tmp_path / "plan.json").write_text(text)
+    assert main(["lint", str(tmp_path / "plan.json")]) == 2
+    assert cause in capsys.readouterr().err
+
+
 def test_values_of_the_wrong_type_do_not_crash(lint, plan):
     draw = random.Random(1)
 
