@@ -5,7 +5,7 @@ import threading
 import time
 from math import inf
 
-from shardlane.consumer import by_key, workers
+from shardlane.consumer import by_key, thread_limit, workers
 from shardlane.consumer.gate import gate_of_loop
 from tests.shardlane.consumer.realtime import Stream, running
 
@@ -51,7 +51,7 @@ def test_threads_start_no_call_until_a_late_loop_has_renewed_its_leases():
         proceed.wait()
 
     def block_loop(subscription, gate):
-        while time.monotonic() < gate.threads_until_s:
+        while time.monotonic() < gate._late_s:
             time.sleep(0.01)
         proceed.set()
         while not subscription.stats().counters.handled:
@@ -69,3 +69,31 @@ def test_threads_start_no_call_until_a_late_loop_has_renewed_its_leases():
 
     asyncio.run(main())
     assert events == ["call", "renewal", "call"]
+
+
+def test_threads_are_limited_during_gil_contention_and_recover(monkeypatch):
+    stream, calls, finish = Stream(), [], threading.Semaphore(0)
+    for _ in range(24):
+        stream.put(b"x")
+
+    def handle(record):
+        calls.append(record)
+        finish.acquire()
+
+    async def main():
+        subscription, gate = stream.subscription(), gate_of_loop()
+        async with running(subscription, subscription.run(handle, workers(12))) as until:
+            await until(lambda: len(calls) == 12)
+            with monkeypatch.context() as contention:
+                contention.setattr(thread_limit, "gil_wait_s", lambda: 1)
+                contention.setattr(thread_limit.ThreadLimit, "on_punctual_loop", lambda self: None)
+                await until(lambda: time.sleep(0.2) or gate._limit.max_calls == 4)
+                finish.release(8)
+                await until(lambda: subscription.stats().counters.handled == 8)
+                await gate.pause()
+                limited = len(calls)
+            await until(lambda: len(calls) == 20)
+            finish.release(24)
+        return limited
+
+    assert asyncio.run(main()) == 12

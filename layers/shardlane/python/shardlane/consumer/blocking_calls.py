@@ -9,6 +9,8 @@ import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
 
+from shardlane.tracebacks import frame_of
+
 _log = logging.getLogger(__name__)
 
 _SAMPLE_INTERVAL_S = 0.2
@@ -50,7 +52,7 @@ class BlockingCallReporter:
     def _sample(self) -> str | None:
         """Return the innermost line of the application, or else the handler's own line."""
         found: list[tuple[CodeType, int]] = []
-        for frame, number in traceback.walk_stack(sys._current_frames().get(self._thread_id)):
+        for frame, number in traceback.walk_stack(frame_of(self._thread_id)):
             if frame.f_code is self._entry and found:
                 own = (each for each in found if "-packages" not in each[0].co_filename)
                 code, line = next(own, found[-1])

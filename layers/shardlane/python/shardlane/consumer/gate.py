@@ -5,9 +5,9 @@ blocks for 0.3 seconds, one iteration outlasts a lease. A heartbeat on the loop 
 gate for a short time. When the heartbeat is late, the gate closes by itself, and it opens again
 once no lease is stale. A renewal then waits for one blocking call instead of one for each worker.
 
-Threads pass the gate before each call. Tasks pass it whenever they resume, because a handler may
-block after an ``await``. A pause can make a handler's own timeout expire, so the gate closes for
-tasks only while a lease is stale.
+Threads pass the gate before each call, subject to a ``ThreadLimit``. Tasks pass it whenever they
+resume, because a handler may block after an ``await``. A pause can make a handler's own timeout
+expire, so the gate closes for tasks only while a lease is stale.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from shardlane.consumer.blocking_calls import BlockingCallReporter
+from shardlane.consumer.thread_limit import ThreadLimit, ThreadPool
 from shardlane.consumer.threads import loop_clock
 
 T = TypeVar("T")
@@ -54,13 +55,14 @@ class Gate:
     """Always open unless ``protect`` is running. Threads may use only ``wait`` and its deadline."""
 
     def __init__(self) -> None:
-        self.threads_until_s = self.tasks_until_s = inf
+        self.threads_until_s = self.tasks_until_s = self._late_s = inf
         self.clock_s = loop_clock()
         self.is_in_handler = False
         """Whether the loop is running a task that passes the gate."""
         self._loop = asyncio.get_running_loop()
         self._protected: list[Leases] = []
         self._opened = threading.Condition()
+        self._limit = ThreadLimit()
         self._paused: list[asyncio.Future[None]] = []
         self._has_tasks = False
         self._heartbeat: asyncio.Task[None]
@@ -72,11 +74,16 @@ class Gate:
         self._has_tasks = True
         return _Gated(coroutine, self)
 
+    def add_threads(self, pool: ThreadPool) -> None:
+        with self._opened:
+            self._limit.pools.add(pool)
+
     def wait(self) -> None:
         """Block a thread that has reached ``threads_until_s`` until the gate opens."""
         with self._opened:
-            while self.clock_s() >= self.threads_until_s:
+            while self.clock_s() >= self._late_s or self._limit.is_reached:
                 self._opened.wait()
+            self._limit.starts += 1
             self._opened.notify()  # One at a time, so that the gate can close behind a few.
 
     def pause(self) -> asyncio.Future[None]:
@@ -104,8 +111,12 @@ class Gate:
         while True:
             self._open(self.clock_s() + _HEARTBEAT_S + _MAX_LAG_S)
             await asyncio.sleep(_HEARTBEAT_S)
-            if (now_s := self.clock_s()) < self.threads_until_s:
-                continue
+            with self._opened:
+                if self.clock_s() < self._late_s:
+                    self._limit.on_punctual_loop()
+                    continue
+                self._limit.on_late_loop()
+            now_s = self.clock_s()
             for _ in range(_MAX_POLLS):
                 if self._stale_s() > now_s:
                     break
@@ -119,7 +130,10 @@ class Gate:
     def _open(self, until_s: float) -> None:
         self.tasks_until_s = max(until_s, self._stale_s())
         with self._opened:
-            self.threads_until_s = until_s
+            if not self._protected:
+                self._limit.max_calls = inf
+            self._late_s = until_s
+            self.threads_until_s = until_s if self._limit.max_calls == inf else -inf
             self._opened.notify()
         paused, self._paused = self._paused, []
         for future in paused:
@@ -131,7 +145,7 @@ class Gate:
         self._factory = partial(self._create_task, self._loop.get_task_factory())
         self._loop.set_task_factory(self._factory)
         self._reporter = BlockingCallReporter(
-            lambda: self.clock_s() >= self.threads_until_s, _Gated.send.__code__
+            lambda: self.clock_s() >= self._late_s, _Gated.send.__code__
         )
 
     def _stop_watching_tasks(self) -> None:

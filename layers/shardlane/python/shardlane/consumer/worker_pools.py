@@ -83,6 +83,7 @@ class ThreadWorkers:
         ]
 
     def start(self) -> None:
+        self._gate.add_threads(self)
         for thread in self._threads:
             thread.start()
 

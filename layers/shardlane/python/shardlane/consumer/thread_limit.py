@@ -1,0 +1,69 @@
+"""Limits the number of running handler threads while they compete for the GIL.
+
+Each thread that computes delays every step of a lease renewal, and adds no throughput. The limit is
+halved when the event loop has to wait for the GIL, and it grows again while the loop is on time.
+Calls that compute after some I/O look harmless at first, so a large pool starts gradually.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from math import inf
+from typing import Any, Protocol
+from weakref import WeakSet
+
+_MIN_CALLS = 4
+_INITIAL_CALLS = 16
+_MANY_STARTS = 100
+"""With this many starts per heartbeat, the calls are too short to endanger a lease."""
+_MAX_GIL_WAIT_S = 0.025
+"""Five of Python's switch intervals."""
+_UNUSED_GROWTH = 0.05
+"""A limit that is not reached grows slowly, so that it still applies to the next burst."""
+
+
+class ThreadPool(Protocol):
+    @property
+    def slots(self) -> Sequence[Any]:
+        """For each thread, an object whose ``call`` is true while it runs a handler."""
+
+
+class ThreadLimit:
+    """Used only under the gate's lock."""
+
+    def __init__(self) -> None:
+        self.pools: WeakSet[ThreadPool] = WeakSet()
+        self.max_calls: float = _INITIAL_CALLS
+        self.starts = 0
+        """How often a thread has passed the limit since the last heartbeat."""
+        self._was_reduced = False
+
+    @property
+    def is_reached(self) -> bool:
+        return self.max_calls < inf and self._running() + 1 > self.max_calls
+
+    def on_late_loop(self) -> None:
+        """A loop can be late for other reasons, so measure the wait for the GIL itself."""
+        if (running := self._running()) > _MIN_CALLS and gil_wait_s() > _MAX_GIL_WAIT_S:
+            self.max_calls = max(_MIN_CALLS, min(self.max_calls, running) / 2)
+            self._was_reduced = True
+        self.starts = 0
+
+    def on_punctual_loop(self) -> None:
+        if self.starts >= _MANY_STARTS or (self.is_reached and not self._was_reduced):
+            self.max_calls *= 2
+        else:
+            self.max_calls += 1 if self.is_reached else _UNUSED_GROWTH
+        self.starts = 0
+        if self.max_calls >= sum(len(pool.slots) for pool in self.pools):
+            self.max_calls = inf
+
+    def _running(self) -> int:
+        return sum(bool(slot.call) for pool in self.pools for slot in pool.slots)
+
+
+def gil_wait_s() -> float:
+    began_s = time.monotonic()
+    time.sleep(0.0005)  # Long enough for a waiting thread to take the GIL.
+    return time.monotonic() - began_s
