@@ -151,8 +151,9 @@ class Gate:
     def _stop_watching_tasks(self) -> None:
         if self._factory is not None:
             self._reporter.stop()
+            (original,) = self._factory.args
             if self._loop.get_task_factory() is self._factory:
-                self._loop.set_task_factory(self._factory.args[0])
+                self._loop.set_task_factory(original)
             self._factory = None
 
     def _create_task(self, factory: Any, loop: Any, coroutine: Any, **options: Any) -> Any:
@@ -196,7 +197,7 @@ class _Gated(Coroutine[Any, Any, T]):
         self._coroutine.close()
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self  # type: ignore[return-value]
+        return self
 
     def __getattr__(self, name: str) -> Any:
         """Debuggers and libraries such as AnyIO read ``cr_frame`` and similar attributes."""
