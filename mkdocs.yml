@@ -94,6 +94,7 @@ nav:
   - Development:
       - Architecture: development/architecture.md
       - Parking protocol: development/parking-protocol.md
+      - Lambda recovery: development/lambda-recovery.md
       - Worker recovery: development/worker-recovery.md
       - Design decisions: development/decisions.md
   - Project:
