@@ -117,6 +117,7 @@ SOAKS = [
         tests(
             "tests/shardlane/flows/test_incidents.py",
             f"{WORKER}/sim/test_incidents.py",
+            f"{WORKER}/sim/test_broken_deployment.py",
             FULL_INCIDENTS="1",
         ),
     ),
