@@ -2,7 +2,7 @@
 
 Every text reader accepts UTF-8, UTF-16 and UTF-32, with or without a byte order mark, and any line
 ending. The path ``-`` is standard input. Every failure is an ``InputError``. The limits are
-documented in docs/reference/input-files.md.
+documented in docs/reference/cli.md.
 """
 
 from __future__ import annotations

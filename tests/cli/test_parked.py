@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import boto3
@@ -30,8 +31,10 @@ def say(
     dynamodb: DynamoDBParkingStore,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
 ) -> Say:
     """Runs a command and returns what it says, with its line breaks made spaces."""
+    monkeypatch.chdir(tmp_path)  # A skip saves its backup here.
     monkeypatch.setattr(SystemClock, "wall_ms", staticmethod(lambda: NOW_MS))
 
     def said(command: str, *arguments: str, status: int = 0) -> str:

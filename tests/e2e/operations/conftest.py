@@ -15,6 +15,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
         running(tmp_path_factory.mktemp("app")) as made,
         pytest.MonkeyPatch.context() as monkeypatch,
     ):
+        monkeypatch.chdir(tmp_path_factory.mktemp("backups"))
         for name, value in made.variables.items():
             monkeypatch.setenv(name, value)
         # Each command reads the models of the services that it calls, which takes longer than
