@@ -118,17 +118,23 @@ def source_digest() -> str:
 
 
 def check_example(tofu: Tofu) -> None:
-    """moto rejects a mapping on a stream consumer, so enhanced fan-out is only planned."""
+    """Applies the example, except for two parts that are only planned.
+
+    moto rejects a mapping on a stream consumer, and it lacks the CBOR protocol in which the
+    provider sends alarms to CloudWatch.
+    """
     code = ROOT / "examples" / "existing_stream" / "function"
     shutil.make_archive(str(tofu.folder / EXAMPLE / "out" / "billing"), "zip", code)
     kinesis, functions = tofu.client("kinesis"), tofu.client("lambda")
     kinesis.create_stream(StreamName="orders", ShardCount=1)
     arn = kinesis.describe_stream(StreamName="orders")["StreamDescription"]["StreamARN"]
     tofu.initialize(EXAMPLE)
-    plan = tofu.plan(EXAMPLE, f"-var=stream_arn={arn}", "-var=enhanced_fan_out=true")
-    lint = [str(Path(sys.executable).with_name("shardlane")), "lint", "--strict", "-"]
-    subprocess.run(lint, input=json.dumps(plan), text=True, check=True)
-    print(tofu.run(EXAMPLE, "apply", "-auto-approve", f"-var=stream_arn={arn}").splitlines()[-1])
+    stream, alarm = f"-var=stream_arn={arn}", "aws_cloudwatch_metric_alarm"
+    _lint(json.dumps(tofu.plan(EXAMPLE, stream, "-var=enhanced_fan_out=true")))
+    log = tofu.run(
+        EXAMPLE, "apply", "-auto-approve", stream, f"-exclude=module.billing.{alarm}.this"
+    )
+    print(log.splitlines()[-1], flush=True)
 
     (mapping,) = functions.list_event_source_mappings(EventSourceArn=arn)["EventSourceMappings"]
     function = functions.get_function_configuration(FunctionName=mapping["FunctionArn"])
@@ -136,10 +142,17 @@ def check_example(tofu: Tofu) -> None:
     assert table in tofu.client("dynamodb").list_tables()["TableNames"]
     (target,) = tofu.client("events").list_targets_by_rule(Rule="orders-billing-redrive")["Targets"]
     assert target["Arn"] == function["FunctionArn"]
-    alarms = tofu.client("cloudwatch").describe_alarms()["MetricAlarms"]
-    assert all(each["AlarmActions"] and each["Dimensions"] for each in alarms)
-    of_mapping = [each["Dimensions"] for each in alarms if "EventCount" in each["MetricName"]]
-    assert of_mapping == [[{"Name": "EventSourceMappingUUID", "Value": mapping["UUID"]}]] * 4
+    plan = tofu.plan(EXAMPLE, stream, "-refresh=false")
+    _lint(json.dumps(plan))
+    alarms = [each["change"]["after"] for each in plan["resource_changes"] if each["type"] == alarm]
+    assert all(each["alarm_actions"] and each["dimensions"] for each in alarms)
+    of_mapping = [each["dimensions"] for each in alarms if "EventCount" in each["metric_name"]]
+    assert of_mapping == [{"EventSourceMappingUUID": mapping["UUID"]}] * 4
+
+
+def _lint(plan: str) -> None:
+    command = [str(Path(sys.executable).with_name("shardlane")), "lint", "--strict", "-"]
+    subprocess.run(command, input=plan, text=True, check=True)
 
 
 def plan_reference(tofu: Tofu) -> dict[str, Any]:
