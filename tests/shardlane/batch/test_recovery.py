@@ -1,123 +1,16 @@
 """Consecutive deliveries in Lambda, where a timeout ends the process. Time is virtual."""
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
-from types import SimpleNamespace
+import os
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Outage, ParkingLot
+from shardlane import Drop, FailurePolicy, Outage, PartialFailure
 from shardlane.errors import HandlerTimeout, StoreUnavailable
 from shardlane.parking.redrive import redrive_event
-from shardlane.parking.stores import MemoryParkingStore
-from tests.shardlane.histories.sandbox import Sandbox
-from tests.shardlane.parking.hooked_store import hooked
-from tests.support.entries import reported
-from tests.support.packed import packed
+from tests.shardlane.batch.function import HANG, TIMEOUT, aggregate, drop, hangs, rows
 from tests.support.parking_function import event_from
-
-HANG = 100
-TIMEOUT = "timeout"
-
-
-def drop(lot):
-    return FailurePolicy.drop()
-
-
-class Function:
-    """Has a timeout of 30 s, and commits its rows after the batch. ``seconds`` maps a payload to
-    the duration of its call."""
-
-    def __init__(self, threads, seconds, policy=FailurePolicy.park, init_s=0, **settings):
-        self.threads, self.seconds, self.init_s, self.settings = threads, seconds, init_s, settings
-        self.store, self.requests, self.committed = MemoryParkingStore(), [], []
-        self.before_request, self.before_delivery = self.requests.append, lambda: None
-        store = hooked(self.store, self.request)
-        self.policy = policy(ParkingLot(consumer="orders", store=store))
-        self.now_s, self.process, self.dropped = 0.0, None, 0
-
-    def request(self, name):
-        self.before_request(name)
-
-    def deliver(self, pairs, deliveries=11):
-        """Return how each delivery ended: with the reported position, None or a timeout."""
-        start, ends = 0, []
-        while start is not None and len(ends) < deliveries:
-            self.before_delivery()
-            ends.append(self.invoke(event_from(pairs[start:], start)))
-            start = start if ends[-1] == TIMEOUT else ends[-1]
-        return ends
-
-    def invoke(self, event):
-        init_s = self.init_s if self.process and self.process.closed else 0
-        if self.process is None or self.process.closed:
-            self.process = Sandbox(lambda: self.now_s, 30)
-            self.processor = KeyedBatchProcessor(
-                on_failure=self.policy, clock=self.process, draw=lambda: 0.3, **self.settings
-            )
-            self.processor._runner.loop = self.process.loop
-            self.processor._runner.watch = self.process.watch
-
-        def run():
-            self.process.sleep_s(init_s)
-            left = self.process.get_remaining_time_in_millis
-            context = SimpleNamespace(get_remaining_time_in_millis=left)
-            return self.processor.entrypoint(self.function)(event, context)
-
-        try:
-            return reported(self.process.run(self.threads, run))
-        except SystemExit:
-            return TIMEOUT
-        finally:
-            self.now_s = min(self.process.monotonic_s(), self.now_s + 30) + 1
-
-    def function(self, event, context):
-        rows = []
-
-        def write(argument):
-            new = [each.json() for each in (argument if type(argument) is list else [argument])]
-            self.process.sleep_s(max(map(self.seconds, new)))
-            if min(new) < 0:
-                raise ValueError("bad row")
-            rows.extend(new)
-
-        response = process_partial_response(event, write, self.processor, context)
-        self.committed += rows
-        self.dropped += self.processor.outcome.dropped
-        return response
-
-    def parked(self):
-        keys = self.store.keys("orders")
-        return {key.key: self.store.parked("orders", key.key_hash) for key in keys}
-
-
-@pytest.fixture
-def deploy(monkeypatch, tmp_path):
-    monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "unused")
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
-    functions = []
-    with ThreadPoolExecutor(1) as threads:
-
-        def create(*args, **settings):
-            functions.append(Function(threads, *args, **settings))
-            return functions[-1]
-
-        yield create
-        for each in functions:
-            each.process.close(threads)
-
-
-def rows(count, bad=()):
-    return [(f"k{n}", -1 if n in bad else n) for n in range(count)]
-
-
-def aggregate(pairs):
-    return [("outer", packed([(key, b"%d" % n) for key, n in pairs]))]
-
-
-def hangs(*numbers):
-    return lambda n: HANG if n in numbers else 0.01
 
 
 @pytest.mark.parametrize("seconds", [1, 7, 11, 16, 29])
@@ -288,3 +181,108 @@ def test_a_redrive_does_not_overtake_an_unwritten_record_behind_a_hang(deploy):
     function.now_s += 400
     function.invoke(redrive_event())
     assert function.committed == [1, 2]
+
+
+def test_a_crash_does_not_renew_the_allowance_for_dropping(deploy):
+    function, pairs = deploy(hangs(), drop), [("k", -1)] * 300
+    assert function.deliver(pairs, 1) == [100]
+    for _ in range(2):
+        function.process.close(function.threads)
+        assert function.invoke(event_from(pairs[100:], 100)) == 100
+    assert function.invoke(event_from([*pairs[100:150], ("healthy", 1)], 100)) is None
+
+
+@pytest.mark.parametrize("request_name", ["read_note", "write_note", "delete_note"])
+def test_the_local_note_suffices_while_the_table_is_slow_and_fails(deploy, tmp_path, request_name):
+    function = deploy(hangs(2))
+
+    def fail(name):
+        function.process.sleep_s(0.05)
+        if name == request_name:
+            raise StoreUnavailable("throttled")
+
+    def age_local_notes():  # The table's copy is written last.
+        for file in tmp_path.glob("*/*"):
+            os.utime(file, (file.stat().st_mtime - 0.01,) * 2)
+
+    function.before_request, function.before_delivery = fail, age_local_notes
+    assert function.deliver(rows(5)) == [TIMEOUT, 2, TIMEOUT, 3, None]
+
+
+def test_an_unavailable_table_does_not_turn_a_late_response_into_a_timeout(deploy):
+    function = deploy(lambda n: 29.3)
+
+    def fail(name):
+        if name == "delete_note":
+            raise StoreUnavailable("throttled")
+
+    def write_and_flush(event, context, write=function.function):
+        response = write(event, context)
+        function.process.sleep_s(0.3)
+        return response
+
+    function.before_request, function.function = fail, write_and_flush
+    assert function.deliver(rows(1), 1) == [None]
+
+
+def rejecting(function, rejects, after_s=0):
+    """Write to a sink that names the rejected rows, and then work for ``after_s``."""
+
+    def write(records):
+        numbers = [each.json() for each in records]
+        function.committed += [n for n in numbers if not rejects(n)]
+        if errors := {at: ValueError() for at, n in enumerate(numbers) if rejects(n)}:
+            raise PartialFailure(errors)
+
+    def write_batch(event, context):
+        response = process_partial_response(event, write, function.processor, context)
+        function.process.sleep_s(after_s)
+        return response
+
+    function.function = write_batch
+    return function
+
+
+@pytest.mark.parametrize("policy", [FailurePolicy.park, drop])
+def test_many_rejected_records_do_not_repeat_the_accepted_ones(deploy, policy):
+    function = rejecting(deploy(None, policy, bulk_size=10_000), lambda n: n % 2)
+    assert function.deliver(rows(1100)) == [None]
+    assert function.committed == list(range(0, 1100, 2))
+
+
+def test_parking_many_rejected_records_leaves_the_margin_to_the_function(deploy):
+    function = rejecting(deploy(None, bulk_size=500), lambda n: n % 2, after_s=2)
+    function.before_request = lambda name: function.process.sleep_s(0.5)
+    assert TIMEOUT not in function.deliver(rows(200))
+    assert len(function.parked()) == 100
+
+
+def test_a_hang_is_dropped_after_the_timeout_was_lowered(deploy):
+    function = deploy(hangs(0), drop)
+    function.timeout_s = 90
+    assert function.deliver(rows(3), 1) == [TIMEOUT]
+    function.timeout_s = 30
+    assert (function.deliver(rows(3))[-1], function.dropped) == (None, 1)
+
+
+@pytest.mark.parametrize("error", [None, ConnectionError, PartialFailure])
+@pytest.mark.parametrize("is_decorated", [True, False])
+def test_redrives_of_a_bulk_handler_narrow_a_failure_to_its_record(deploy, error, is_decorated):
+    def broken(n):
+        raise ValueError
+
+    def one_fails(n):
+        if n == 16 and error:
+            raise error
+        return hangs(16)(n)
+
+    function = deploy(broken, bulk_size=100)
+    assert function.deliver([(f"k{n % 3}", n) for n in range(30)]) == [None]
+    function.seconds, function.is_decorated = one_fails, is_decorated
+    for _ in range(10):
+        function.now_s += 3_600
+        function.invoke(redrive_event())
+    parked = [int(each.data) for records in function.parked().values() for each in records]
+    assert parked == [16, 19, 22, 25, 28]
+    if is_decorated:
+        assert {*function.committed, *parked} == set(range(30))

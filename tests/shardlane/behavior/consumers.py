@@ -16,6 +16,7 @@ from shardlane.parking.events import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.sim.stage import STREAM, _tuning
 from tests.support.entries import SHARD, Context, entry, reported
+from tests.support.packed import packed
 from tests.support.stepped_clock import SteppedClock
 
 
@@ -31,12 +32,25 @@ class Consumer:
         self.store = MemoryParkingStore(owns=stage.store.owns)
         self.lot = ParkingLot(consumer="app", store=self.store)
         self.records, self.position = [], 0
+        self.parts = []
+        """The sequence number, sub-sequence number, key and data of each user record."""
 
     def put(self, key, **fields):
         """Write a record. Its field ``n`` is its position in the stream."""
-        data = json.dumps({"n": len(self.records), **fields})
-        self.records.append((key, data.encode()))
-        self.stage.put(data, key)
+        self._write(key, self._part(0, key, **fields))
+
+    def put_aggregate(self, keys):
+        parts = [(str(key), self._part(sub, str(key))) for sub, key in enumerate(keys)]
+        self._write("outer", packed(parts))
+
+    def _part(self, sub, key, **fields):
+        data = json.dumps({"n": len(self.parts), **fields}).encode()
+        self.parts.append((len(self.records), sub, key, data))
+        return data
+
+    def _write(self, key, data):
+        self.records.append((key, data))
+        self.stage.call("PutRecord", PartitionKey=key, Data=data)
 
     def now_s(self):
         return self.clock.now_s
@@ -87,6 +101,7 @@ class Lambda(Consumer):
 
 class Kcl(Consumer):
     name = "kcl"
+    _checkpoint = (-1, 0)
 
     async def run(self, handler, seconds=10, **settings):
         self._end_s, self._thread = self.clock.now_s + seconds, threading.current_thread()
@@ -97,12 +112,13 @@ class Kcl(Consumer):
         records = [
             SimpleNamespace(
                 sequence_number=str(at),
-                sub_sequence_number=0,
+                sub_sequence_number=sub,
                 partition_key=key,
                 binary_data=data,
                 timestamp_millis=1_780_000_000_000,
             )
-            for at, (key, data) in self._unread()
+            for at, sub, key, data in self.parts
+            if (at, sub) > self._checkpoint
         ]
         with patch.object(kcl, "_stopping", self):
             processor.initialize(SimpleNamespace(shard_id=SHARD))
@@ -113,7 +129,7 @@ class Kcl(Consumer):
             processor.lease_lost(None)
 
     def checkpoint(self, number, sub_number):
-        self.position = int(number) + 1
+        self._checkpoint = int(number), sub_number
 
     def wait(self, seconds):
         """Replaces the adapter's waits. ``run`` makes the redrives, instead of their thread."""

@@ -20,6 +20,8 @@ DIFFERENCES = {
     "one record runs alone after a wait": {"lambda": False, "worker": False, "kcl": True},
     # Where other keys can pass it, finding the record that looks like an outage is worthwhile.
     "a long outage is probed under stop": {"lambda": False, "worker": True, "kcl": False},
+    # Lambda's response can name only a sequence number.
+    "an unfinished aggregate is repeated whole": {"lambda": True, "worker": False, "kcl": False},
 }
 
 single_and_bulk = pytest.mark.parametrize("bulk_size", [None, 100], ids=["single", "bulk"])
@@ -100,6 +102,17 @@ async def test_parked_key_stays_blocked_after_a_policy_change(consumer, policy, 
 # --- outages ------------------------------------------------------------------------------------
 
 
+class RecoveringSink(Sink):
+    def __init__(self, consumer, outage_s):
+        super().__init__()
+        self.now_s, self.end_s = consumer.now_s, consumer.now_s() + outage_s
+
+    def write(self, numbers):
+        if self.now_s() < self.end_s:
+            raise ConnectionError
+        super().write(numbers)
+
+
 @every_policy
 async def test_outage_is_not_split(consumer, policy):
     consumer.put_each(range(100))
@@ -112,14 +125,8 @@ async def test_outage_is_not_split(consumer, policy):
 
 @every_policy
 async def test_bulk_calls_are_few_during_an_outage_and_large_after_it(consumer, policy):
-    class Recovering(Sink):
-        def write(self, numbers):
-            if consumer.now_s() < end_s:
-                raise ConnectionError
-            super().write(numbers)
-
     consumer.put_each(range(100))
-    sink, end_s = Recovering(), consumer.now_s() + 60
+    sink = RecoveringSink(consumer, 60)
     await consumer.run(sink, 260, on_failure=on_failure(consumer, policy), bulk_size=100)
     assert sorted(sink.committed) == list(range(100))
     assert len(sink.calls) < 120
@@ -214,6 +221,57 @@ async def test_unique_keys_keeps_the_order_in_a_partial_sink(consumer, unique_ke
     assert consumer.parked == {"a": [0, 2]}
     assert set(sink.committed) == ({1, 3} if unique_keys else {1, 2, 3})
     assert ("unique_keys=True" in caplog.text) != unique_keys
+
+
+# --- aggregates ---------------------------------------------------------------------------------
+
+
+@single_and_bulk
+async def test_stop_keeps_the_rest_of_an_aggregate(consumer, bulk_size):
+    consumer.put("a")
+    consumer.put_aggregate("aaa")
+    await consumer.run(sink := Sink({2: ValueError}), bulk_size=bulk_size)
+    assert set(sink.committed) == {0, 1}
+    repeats = differs(consumer, "an unfinished aggregate is repeated whole")
+    assert await remaining(consumer) == ([1, 2, 3] if repeats else [2, 3])
+
+
+@single_and_bulk
+@pytest.mark.parametrize("error", [ValueError, ConnectionError])
+async def test_park_blocks_one_key_across_aggregates(consumer, bulk_size, error):
+    consumer.put_aggregate("abcb")
+    consumer.put_aggregate("ba")
+    settings = {"on_failure": on_failure(consumer), "bulk_size": bulk_size}
+    await consumer.run(sink := Sink({1: error}), 55, **settings)
+    assert (set(sink.committed), consumer.parked) == ({0, 2, 5}, {"b": [1, 3, 4]})
+    await consumer.run(sink := Sink(), 130, **settings)
+    assert (sink.committed, consumer.parked) == ([1, 3, 4], {})
+
+
+@single_and_bulk
+@pytest.mark.parametrize("bad", [[17], range(20)], ids=["one", "more than the limit"])
+async def test_drop_discards_only_the_bad_records_of_an_aggregate(consumer, bulk_size, bad):
+    consumer.put_aggregate(range(30))
+    sink = Sink(dict.fromkeys(bad, ValueError))
+    await consumer.run(sink, 60, on_failure=FailurePolicy.drop(), bulk_size=bulk_size)
+    assert set(sink.committed) == set(range(30)) - set(bad)
+    assert await remaining(consumer) == []
+
+
+@every_policy
+async def test_aggregate_fills_bulk_calls_again_after_an_outage(consumer, policy):
+    consumer.put_aggregate(range(100))
+    sink = RecoveringSink(consumer, 40)
+    await consumer.run(sink, 200, on_failure=on_failure(consumer, policy), bulk_size=100)
+    assert sorted(sink.committed) == list(range(100))
+    assert len(sink.calls) < 90
+
+
+async def test_partial_failure_names_records_of_an_aggregate(consumer):
+    consumer.put_aggregate("abcabc")
+    settings = {"on_failure": on_failure(consumer), "bulk_size": 100, "unique_keys": True}
+    await consumer.run(sink := PartialSink({1: ValueError, 2: Drop}), **settings)
+    assert (sorted(sink.committed), consumer.parked) == ([0, 3, 5], {"b": [1, 4]})
 
 
 # --- order keys ---------------------------------------------------------------------------------

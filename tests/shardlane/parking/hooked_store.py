@@ -32,6 +32,9 @@ CALLS = (
     "delete_hint",
     "sweep_state",
     "save_sweep_state",
+    "read_note",
+    "write_note",
+    "delete_note",
 )
 
 

@@ -8,7 +8,6 @@ key. Dropping cannot be undone and never uses that credit.
 
 from __future__ import annotations
 
-import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -31,7 +30,6 @@ class Credit:
         self._lock = threading.Lock()
         self.successes = 0
         """The number of records that this process has handled."""
-        self._succeeded_s = -math.inf
         self._earned = SUCCESS
         self._granted = 0
         """Credit that came from time."""
@@ -46,14 +44,10 @@ class Credit:
             return
         with self._lock:
             self.successes += count
-            self._succeeded_s = self.now_s()
             self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
             self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
             for _ in range(min(count, len(self._retrying))):
                 _remember(self._prepaid, self._retrying.popitem()[0])
-
-    def seconds_since_success(self) -> float:
-        return self.now_s() - self._succeeded_s
 
     def retrying(self, record_id: Hashable) -> None:
         """Note the first outage-like failure of a record that will be attempted again.
@@ -66,7 +60,7 @@ class Credit:
             _remember(self._retrying, record_id)
 
     def prepay(self, record_id: Hashable) -> None:
-        """Let the record be settled free of charge, because another limit has admitted it."""
+        """Let the record be settled free of charge, because it was admitted in another way."""
         with self._lock:
             _remember(self._prepaid, record_id)
 

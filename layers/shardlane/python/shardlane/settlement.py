@@ -56,6 +56,7 @@ class Settlement:
         credit: The credit of the process, which outlives a batch.
         parked_keys: The keys whose records are parked instead of handled.
         window_s: The period to which the limits per batch apply; by default the whole lifetime.
+        drops: A limit to share with other batches of the same delivery.
     """
 
     def __init__(
@@ -67,13 +68,14 @@ class Settlement:
         credit: Credit,
         parked_keys: KeySet | None = None,
         window_s: float | None = None,
+        drops: DropLimit | None = None,
     ) -> None:
         self.policies = policies
         self.lot = lot
         self.draw = draw
         self.credit = credit
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
-        self._drops = DropLimit(policies, credit, window_s)
+        self._drops = drops or DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
         self._window_s = math.inf if window_s is None else window_s
         self._window_end_s = -math.inf

@@ -14,6 +14,7 @@ from shardlane.errors import BadRecord, HandlerTimeout, ParkingError
 from shardlane.policy import Verdict
 from shardlane.record import Record
 from shardlane.rules import PartialResult, partial_result
+from shardlane.settlement import record_id
 from shardlane.tracebacks import stack_of, stack_of_error
 
 MAX_NOTED_CALLS = 16
@@ -48,7 +49,7 @@ class Dispatcher:
         batch = self.batch
         if batch.bulk or batch.key_errors or batch.counts_attempts or self._resumed:
             return False
-        if batch.latencies_ms is not None or batch.invocation.is_out_of_time:
+        if batch.latencies_ms is not None or batch.schedule.has_claims:
             return False
         parked = batch.settlement.parked_keys
         return not (len(parked) and any(key in parked for key in batch.records.keys))
@@ -61,7 +62,7 @@ class Dispatcher:
     def handled_first(self, count: int, next_started_s: float | None = None) -> None:
         """Record the work of the fast path, including the call that it had to abort."""
         batch = self.batch
-        batch.credit.handled(count)
+        batch.count_handled(count)
         with batch.lock:
             batch.schedule.settle_first(count)
             if next_started_s is not None:
@@ -149,7 +150,7 @@ class Dispatcher:
             return
         if batch.bulk is not None and batch.bulk.has_failed:
             # The note keeps the progress of the search, so it need not risk a timeout.
-            continues = now_s + batch.invocation.longest_call_s < batch.deadline.leave_s
+            continues = now_s + batch.longest_call_s < batch.deadline.leave_s
         else:
             needs_margin = bool(self._resumed and self._resumed.is_stalled and not batch.attempts)
             continues = batch.fits(now_s) or needs_margin
@@ -229,7 +230,7 @@ class Dispatcher:
     def _succeed(self, group: list[int], result: Any) -> None:
         batch = self.batch
         one_each = batch.bulk is not None and isinstance(result, list) and len(result) == len(group)
-        batch.credit.handled(len(group))
+        batch.count_handled(len(group))
         with batch.lock:
             if batch.closed:
                 return
@@ -245,7 +246,9 @@ class Dispatcher:
         batch, schedule = self.batch, self.batch.schedule
         handled = [group[index] for index in part.handled]
         failed = {group[index]: error for index, error in part.failed.items()}
-        batch.credit.handled(len(handled))
+        batch.count_handled(len(handled))
+        for position in list(failed)[: len(handled)]:  # The balance covers only 500 records.
+            batch.credit.prepay(record_id(self._parking.to_park(position)))
         with batch.lock:
             if batch.closed:
                 return

@@ -114,7 +114,7 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
     batch = dispatcher.batch
     now_s, results = batch.clock.monotonic_s, batch.results
     created, from_event = batch.records.created, Record.from_event
-    started_s, longest_s, last_start_s = now_s(), 0.0, batch.last_start_s
+    started_s, longest_s, last_start_s = now_s(), -1.0, batch.last_start_s
     for position, entry in enumerate(batch.records.entries):
         record = created[position] if position in created else from_event(entry)
         try:

@@ -25,7 +25,10 @@ class Failures:
     def fail(self, errors: Mapping[int, Exception], ran_s: float) -> None:
         """Apply the policy to a record that failed alone, or to those that a call has named."""
         batch = self.batch
-        verdicts = {at: self._judge(at, error, ran_s) for at, error in errors.items()}
+        verdicts = {
+            position: self._judge(position, error, ran_s, may_use_margin=index == 0)
+            for index, (position, error) in enumerate(errors.items())
+        }
         stops = any(batch.policies.of(error).action is Action.STOP for error in errors.values())
         with batch.lock:
             if batch.closed:
@@ -101,7 +104,9 @@ class Failures:
         self.batch.schedule.take_early([position])
         return position
 
-    def _judge(self, position: int, error: Exception, ran_s: float) -> Verdict:
+    def _judge(
+        self, position: int, error: Exception, ran_s: float, *, may_use_margin: bool
+    ) -> Verdict:
         """A record that has used its share of the time gets no attempt that would not fit.
 
         Parking is reversible, so it does not wait for the invocation's time to run out.
@@ -109,6 +114,8 @@ class Failures:
         batch = self.batch
         attempts = batch.count_attempt(position, error, ran_s)
         action = batch.policies.of(error).action
+        if action is Action.PARK and not (may_use_margin or batch.fits(batch.clock.monotonic_s())):
+            return Verdict(Action.RETRY, "")  # Thousands of writes would use up the margin.
         last = action is Action.PARK and attempts.spent_s + ran_s >= batch.fair_share_s
         verdict = self.parking.judge(position, error, last=last)
         if verdict.action is not Action.RETRY:
@@ -126,7 +133,7 @@ class Failures:
         batch = self.batch
         return (
             (refusal.needs_successes or batch.credit.is_short(outage=refusal.outage))
-            and self.probes.isdisjoint(batch.errors)
+            and batch.errors.keys().isdisjoint(self.probes)
             and batch.fits(batch.clock.monotonic_s() + 2 * ran_s)
             and (self.wants_probe or bool(self._untried()))
         )

@@ -41,9 +41,16 @@ class Hang(NamedTuple):
 
 
 class Hangs:
-    """The suspects of one batch. The caller holds the batch's lock, except for ``verdict``."""
+    """The suspects of one batch. The caller holds the batch's lock, except for ``verdict``.
 
-    def __init__(self, failures: Failures, notebook: Notebook, known: dict[int, Hang]) -> None:
+    Args:
+        succeeded_ms: When an earlier batch of this process, handler and stream last had a success.
+    """
+
+    def __init__(
+        self, failures: Failures, notebook: Notebook, known: dict[int, Hang], succeeded_ms: float
+    ) -> None:
+        self._succeeded_ms = succeeded_ms
         self._batch = failures.batch
         self._failures = failures
         self._notebook = notebook
@@ -98,7 +105,7 @@ class Hangs:
         if self._probe is not None:
             succeeded = batch.is_handled(self._probe)
             return hang._replace(others_succeeded=succeeded, probe_succeeded=succeeded)
-        if batch.credit.seconds_since_success() <= (epoch_ms(batch.clock) - hang.at_ms) / 1000:
+        if batch.has_succeeded or self._succeeded_ms >= hang.at_ms:
             return hang._replace(others_succeeded=True)
         return hang
 

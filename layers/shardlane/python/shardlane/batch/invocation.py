@@ -5,16 +5,55 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from typing import Any
 
+from shardlane.batch.event import EventRecords
 from shardlane.clock import remaining_ms
+from shardlane.record import Record
+from shardlane.rules import DropLimit
 
 _current: ContextVar[Invocation] = ContextVar("shardlane.invocation")
 _latest = threading.local()
 _lock = threading.Lock()
+
+
+def stream_order(record: Record) -> tuple[int, int]:
+    return int(record.sequence_number), record.sub_sequence_number
+
+
+class HandlerState:
+    """What one handler's batches share, so that chunks of an event behave like the whole event."""
+
+    def __init__(self, drops: DropLimit) -> None:
+        self.drops = drops
+        self.longest_call_s: float | None = None
+        self.unsettled: dict[tuple[int, int], str] = {}
+        """The key of each record that an earlier batch left in the stream."""
+
+    def leave(self, records: EventRecords, positions: Iterable[int]) -> None:
+        for position in positions:
+            self.unsettled[stream_order(records.record(position))] = records.keys[position]
+
+    def blocked_keys(self, records: EventRecords) -> set[str]:
+        """Return the keys of a new batch that would overtake an unsettled record. The batch takes
+        over the records that the function passes again."""
+        passed = [records.record(position) for position in range(len(records.keys))]
+        for record in passed:
+            self.unsettled.pop(stream_order(record), None)
+        lowest: dict[str | None, tuple[int, int]] = {
+            key: place for place, key in sorted(self.unsettled.items(), reverse=True)
+        }
+        heads = {record.order_key: record for record in reversed(passed)}
+        # A record whose order key could not be derived is listed under its partition key.
+        return {
+            key
+            for key, head in heads.items()
+            for name in (key, head.partition_key)
+            if name in lowest and lowest[name] < stream_order(head)
+        }
 
 
 class Invocation:
@@ -26,9 +65,12 @@ class Invocation:
         self.in_lambda = left_ms is not None and "AWS_LAMBDA_RUNTIME_API" in os.environ
         self.timeout_s = math.inf if left_ms is None else left_ms / 1000
         """The function's timeout, as far as it is known. Lambda reports only the remaining time."""
+        self.is_cold = False
+        """Whether this is the first invocation of its process, which may include initialization."""
         self.longest_call_s = 0.0
-        self.is_out_of_time = False
-        """Whether a batch has left records unstarted, which a later batch must not overtake."""
+        self.deferred_from: int | None = None
+        """The lowest sequence number left for lack of time. Later batches end before it too."""
+        self.handlers: dict[Hashable, HandlerState] = {}
         self.is_in_handlers = False
         self._token: Token[Invocation] | None = None
         self._watch: AbstractContextManager[None] | None = None
@@ -53,12 +95,17 @@ class Invocation:
                 self._watch.__enter__()
 
     def begins_with(self, sequence_number: str, event: object) -> bool:
-        """Return whether a batch from ``event`` has the lowest record of the first event so far."""
+        """Return whether a batch has the lowest record of the first event so far. ``event`` tells
+        the events of a redrive apart, and is None for the stream's."""
         number = int(sequence_number)
         if self._first is not None and (number > self._first[0] or event is not self._first[1]):
             return False
         self._first = number, event
         return True
+
+    def defer(self, sequence_number: str) -> None:
+        if self.deferred_from is None or int(sequence_number) < self.deferred_from:
+            self.deferred_from = int(sequence_number)
 
     def count_pass(self, batch_id: Hashable) -> int:
         """Return how often the function has passed this batch to a processor, including now."""

@@ -39,6 +39,8 @@ class Memo(TypedDict, total=False):
     """The reason why this part of an aggregate was dropped."""
     checksum: int
     """Identifies the payload that was dropped."""
+    not_dropped: bool
+    """A limit kept the record from being dropped. The note passes on the remaining credit."""
     suspects: int
     """The number of parts, from this one, that may have caused the failure of a bulk call."""
     splitting: bool
@@ -51,11 +53,20 @@ class Notebook:
 
     Args:
         owner: Identifies the handler and its policy. Another handler has its own notes.
+        compares_payloads: For unit tests, whose different events reuse sequence numbers. In Lambda,
+            the function may transform a payload differently in each delivery.
     """
 
     def __init__(
-        self, records: EventRecords, owner: object, stores: Sequence[NoteStore], clock: Clock
+        self,
+        records: EventRecords,
+        owner: object,
+        stores: Sequence[NoteStore],
+        clock: Clock,
+        *,
+        compares_payloads: bool,
     ) -> None:
+        self._compares_payloads = compares_payloads
         self._records = records
         self._owner = owner
         self._stores = stores
@@ -77,14 +88,14 @@ class Notebook:
         if not any(name.startswith(self._scope) for _, name, _ in self._listed):
             return {}
         names = {self._name(number) for number in self._records.positions}
-        oldest_ms, newest = self._clock.wall_ms() - MAX_AGE_MS, dict[str, NoteStore]()
+        oldest_ms, copies = self._clock.wall_ms() - MAX_AGE_MS, dict[str, list[NoteStore]]()
         for written_ms, name, store in sorted(self._listed, key=lambda each: each[0]):
             if name in names:
                 self._stored.add((name, store))
                 if written_ms > oldest_ms:
-                    newest[name] = store
-        for name, store in newest.items():
-            memos, figures = _decode(store.read(name))
+                    copies[name] = [store, *copies.pop(name, ())]
+        for name, stores in copies.items():  # The newest copy that can be read applies.
+            memos, figures = _decode(next(filter(None, (each.read(name) for each in stores)), ""))
             self._saved |= memos
             self.figures |= figures
         if not self._saved:
@@ -126,6 +137,10 @@ class Notebook:
                 store.delete(name)
                 return
 
+    def checksum(self, position: int) -> int:
+        kinesis = self._records.entries[position]["kinesis"]
+        return zlib.crc32(ascii((kinesis.get("partitionKey"), kinesis.get("data"))).encode())
+
     def _write(self, name: str, text: str) -> None:
         now_ms = self._clock.wall_ms()
         self._listed = [each for each in self._listed if each[1] != name]
@@ -146,7 +161,8 @@ class Notebook:
         """The arrival time distinguishes the records of a recreated stream."""
         record = self._records.record(position)
         arrival = self._records.entries[position]["kinesis"].get("approximateArrivalTimestamp")
-        return f"{record.sequence_number}:{record.sub_sequence_number}:{arrival}"
+        payload = self.checksum(position) if self._compares_payloads else ""
+        return f"{record.sequence_number}:{record.sub_sequence_number}:{arrival}:{payload}"
 
 
 def _order(record_id: str) -> tuple[int, int]:

@@ -7,7 +7,6 @@ note, every delivery would repeat the same attempts, splits and timeouts.
 from __future__ import annotations
 
 import threading
-import zlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
@@ -30,13 +29,13 @@ because each further step can cost a timeout."""
 class Recovery:
     """Applies the previous delivery's note to a batch, and writes the next one."""
 
-    def __init__(self, failures: Failures, notebook: Notebook) -> None:
+    def __init__(self, failures: Failures, notebook: Notebook, succeeded_ms: float) -> None:
         self._batch = batch = failures.batch
         self._failures = failures
         self._notebook = notebook
         self._memos = memos = notebook.load()
         known = {at: Hang(**memo["hang"]) for at, memo in memos.items() if "hang" in memo}
-        self.hangs = Hangs(failures, notebook, known)
+        self.hangs = Hangs(failures, notebook, known, succeeded_ms)
         self.is_resumed = bool(memos)
         self.is_stalled = False
         """Whether the first Kinesis record runs before any other, so that it has the whole time."""
@@ -46,12 +45,21 @@ class Recovery:
         self._is_closed = False
         if memos:
             self._resume()
+        if (deferred := batch.invocation.deferred_from) is not None:
+            numbers = enumerate(batch.records.sequence_numbers)
+            self._end_before(next((at for at, each in numbers if int(each) >= deferred), self._end))
+
+    def _end_before(self, position: int) -> None:
+        """Start no record from this position on, except for the delivery's first Kinesis record."""
+        batch, self.is_resumed = self._batch, True
+        self._end = min(self._end, max(position, batch.first_end if batch.is_first else 0))
 
     # --- the previous delivery ------------------------------------------------------------------
 
     def _resume(self) -> None:
         batch, figures = self._batch, self._notebook.figures
-        if batch.invocation.in_lambda:
+        # In a warm process, ``entrypoint`` sees the current timeout, which may have been lowered.
+        if batch.invocation.in_lambda and (batch.invocation.is_cold or batch.source is None):
             batch.invocation.timeout_s = max(batch.invocation.timeout_s, figures["timeout_s"])
         batch.credit.inherit(int(figures["credit"]))
         for position, memo in self._memos.items():
@@ -59,11 +67,11 @@ class Recovery:
             self.is_stalled |= is_first and ("stalled" in memo or "unfinished" in memo)
             if "attempts" in memo:
                 batch.earlier_attempts[position] = int(memo["attempts"][0]), memo["attempts"][1]
-            if "dropped" in memo and memo["checksum"] == self._checksum(position):
+            if "dropped" in memo and memo["checksum"] == self._notebook.checksum(position):
                 batch.drop_again(position, Drop(memo["dropped"] or "Drop"))
             if "unfinished" in memo and not (batch.interrupts and is_first):
                 # A timeout acknowledges nothing, so this delivery responds before it risks one.
-                self._end = min(self._end, max(batch.start_of(position), batch.first_end))
+                self._end_before(batch.start_of(position))
         if batch.bulk is not None:
             self._resume_search(figures["call_s"])
             batch.bulk.separate(list(batch.earlier_attempts))
@@ -102,7 +110,7 @@ class Recovery:
         """The position from which records cannot start yet. The caller holds the lock."""
         batch = self._batch
         if self.is_stalled and batch.schedule.first_unsettled < batch.first_end:
-            return batch.first_end
+            return min(batch.first_end, self._end)
         return self._end
 
     def admit(self, position: int) -> int | None:
@@ -110,8 +118,8 @@ class Recovery:
         schedule, chosen = self._batch.schedule, None
         if position < self.horizon:
             chosen = self.hangs.take(position) if position in self.hangs.known else position
-        elif schedule.first_unsettled >= self._end:
-            self._batch.stop_for_time(0)
+        elif schedule.running == 1 and schedule.next_due_s(before=self.horizon) is None:
+            self._batch.stop_for_time(0)  # No earlier record runs or waits for a retry.
         if chosen != position:
             schedule.put_back(position)
         return chosen
@@ -158,6 +166,8 @@ class Recovery:
             with batch.lock:
                 if (first := batch.schedule.first_unsettled) < len(batch.results):
                     memos = self._next_memos(self._overruns, batch.start_of(first))
+                    if batch.is_out_of_time and not batch.interrupts:
+                        batch.invocation.defer(batch.records.sequence_numbers[first])
             self._save(memos)
             self._notebook.delete_expired()
 
@@ -165,7 +175,7 @@ class Recovery:
         invocation = self._batch.invocation
         figures = {
             "timeout_s": invocation.timeout_s if invocation.in_lambda else 0.0,
-            "call_s": invocation.longest_call_s or self._notebook.figures.get("call_s", 0.0),
+            "call_s": self._batch.longest_call_s or self._notebook.figures.get("call_s", 0.0),
             "credit": self._batch.credit.balance,
         }
         self._notebook.save(memos, figures)
@@ -177,10 +187,17 @@ class Recovery:
         unsettled = batch.schedule.first_unsettled
         if running and not batch.schedule.begun:  # The fast path settles its records afterwards.
             unsettled = running[0].group[0]
-        for position, reason in batch.dropped.items():
+        in_lambda = batch.invocation.in_lambda
+        if in_lambda and batch.needs_successes and unsettled < len(batch.results):
+            memos[unsettled]["not_dropped"] = True
+        # After an ordinary failure in a unit test, the same event is more likely the next test.
+        is_repeated = in_lambda or running or batch.needs_successes or not batch.stopped
+        for position, reason in batch.dropped.items() if is_repeated else ():
             # The parts of a record cannot be acknowledged separately.
             if batch.start_of(position) == start:
-                memos[position].update({"dropped": reason, "checksum": self._checksum(position)})
+                memos[position].update(
+                    {"dropped": reason, "checksum": self._notebook.checksum(position)}
+                )
         is_stopped = any(each < batch.first_end for each in batch.stopped)
         if unsettled < batch.first_end and batch.is_first and not is_stopped:
             memos[unsettled]["stalled"] = True
@@ -218,7 +235,3 @@ class Recovery:
             memos[first].update({"suspects": count, "splitting": search.splits})
             if first in bulk.outages:
                 memos[first]["outage_ms"] = bulk.outages[first][0]
-
-    def _checksum(self, position: int) -> int:
-        kinesis = self._batch.records.entries[position]["kinesis"]
-        return zlib.crc32(ascii((kinesis.get("partitionKey"), kinesis.get("data"))).encode())

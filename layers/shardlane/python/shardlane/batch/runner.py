@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from math import isfinite
+from math import inf, isfinite
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch import order_keys
@@ -18,7 +18,7 @@ from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.executors import KeptLoop, run_in_turn, run_on_loop, run_on_threads
 from shardlane.batch.failures import Failures
-from shardlane.batch.invocation import Invocation, invocation_of
+from shardlane.batch.invocation import HandlerState, Invocation, invocation_of
 from shardlane.batch.note_stores import FileNotes, MemoryNotes, NoteStore, TableNotes
 from shardlane.batch.notes import Notebook
 from shardlane.batch.recovery import Recovery
@@ -27,12 +27,12 @@ from shardlane.batch.state import Batch
 from shardlane.batch.timeouts import OnTimeout, report_batch, report_function, report_redrive
 from shardlane.batch.watchdog import Watch
 from shardlane.calls import Call, Handler, bound_to, is_async
-from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s
+from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.credit import Credit
 from shardlane.errors import SettingsError
 from shardlane.policy import Policies
 from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
-from shardlane.rules import OVERTAKEN_WARNING
+from shardlane.rules import OVERTAKEN_WARNING, DropLimit
 from shardlane.validation import check_choice
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ class Runner:
         self._process_notes = MemoryNotes()
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._redrive_suspects: set[tuple[str, int]] = set()
+        self._succeeded_ms: dict[object, float] = {}
+        """The last success of each handler on each stream, which may each have their own sink."""
         self._timeout_s = 0.0
         self.needs_whole_batch = False
         """Whether the function has returned a response that cannot report a partial result."""
@@ -101,7 +103,8 @@ class Runner:
         source: SourceEvent | None,
     ) -> Batch:
         """Process records from the stream."""
-        settings = self._batch_settings(context, source)
+        name = _name_of(handler)
+        settings = self._batch_settings(name, context, source)
         records = EventRecords(entries)
         lot = self._open_lot(settings["deadline"]) if records.keys else None
         batch = Batch(
@@ -116,18 +119,30 @@ class Runner:
         if not records.keys:
             return batch
         order_keys.assign_keys(batch, self.key, self.model)
-        if batch.blocked:
-            return batch
-        failures = Failures(batch)
-        recovery = Recovery(failures, self._notebook(batch, handler))
+        if batch.shared.unsettled:
+            batch.schedule.block(batch.shared.blocked_keys(records))
+        if not batch.blocked:
+            self._settle(batch, name, handler, context)
+        # Only ``entrypoint`` can ensure that the records behind these are delivered again.
+        if source is not None and source.is_from_stream:
+            batch.shared.leave(records, batch.schedule.unsettled())
+        return batch
+
+    def _settle(self, batch: Batch, name: str, handler: Handler, context: Any) -> None:
+        records, failures = batch.records, Failures(batch)
+        number = batch.invocation.count_pass((name, records.sequence_numbers[0]))
+        owner = name, number, str(records.entries[0].get("eventSourceARN"))
+        notebook = self._notebook(batch, owner)
+        recovery = Recovery(failures, notebook, self._succeeded_ms.get(owner, -inf))
         dispatcher = Dispatcher(batch, failures, recovery)
         failures.parking.watch_for_crashes()
         report = partial(report_batch, dispatcher, recovery, failures.parking, self.logger)
         with self._watching(batch, report):
             self._call_handlers(dispatcher, handler, context)
+        if batch.has_succeeded:
+            self._succeeded_ms[owner] = epoch_ms(self.clock)
         failures.parking.end_aggregate()
         recovery.close()
-        return batch
 
     def run_redriven(
         self,
@@ -142,9 +157,8 @@ class Runner:
         from shardlane.batch.redrive_batch import RedriveBatch, RedriveDispatcher, RedriveFailures
 
         records = EventRecords.of(claimed)
-        batch = RedriveBatch(
-            records, self.policies, may_start, **self._batch_settings(context, source)
-        )
+        settings = self._batch_settings(_name_of(handler), context, source)
+        batch = RedriveBatch(records, self.policies, may_start, redrive_event=source, **settings)
         if self.key is not None:
             order_keys.check_redriven(batch, self.key, self.model, self._open_lot(batch.deadline))
         dispatcher = RedriveDispatcher(batch, RedriveFailures(batch, self._redrive_suspects))
@@ -152,9 +166,15 @@ class Runner:
             self._call_handlers(dispatcher, handler, context)
         return batch
 
-    def _batch_settings(self, context: Any, source: SourceEvent | None) -> dict[str, Any]:
+    def _batch_settings(
+        self, name: str, context: Any, source: SourceEvent | None
+    ) -> dict[str, Any]:
         invocation = invocation_of(context)
+        if (shared := invocation.handlers.get((self._credit, name))) is None:
+            shared = HandlerState(DropLimit(self.policies, self._credit))
+            invocation.handlers[self._credit, name] = shared
         if invocation.in_lambda:
+            invocation.is_cold |= not self._timeout_s
             invocation.timeout_s = self._timeout_s = max(invocation.timeout_s, self._timeout_s)
         deadline = deadline_of(context, self.margin_ms, self.clock.monotonic_s())
         interrupts = self.interrupt_on_timeout or not invocation.in_lambda
@@ -170,6 +190,7 @@ class Runner:
             "bulk": self.bulk_size and BulkCalls(self.bulk_size, unique_keys=self.unique_keys),
             "source": source,
             "invocation": invocation,
+            "shared": shared,
             "interrupts": interrupts,
         }
 
@@ -178,14 +199,18 @@ class Runner:
             return nullcontext()
         return self.watch(batch.deadline.end_s - self.clock.monotonic_s(), report)
 
-    def _notebook(self, batch: Batch, handler: Handler) -> Notebook:
+    def _notebook(self, batch: Batch, owner: object) -> Notebook:
         invocation, lot = batch.invocation, batch.settlement.lot
         stores = [self.environment_notes if invocation.in_lambda else self._process_notes]
         if lot is not None and isfinite(batch.deadline.end_s):
             stores.append(TableNotes(lot, batch.settlement.notes, lambda: batch.store_end_s))
-        name = getattr(handler, "__qualname__", type(handler).__qualname__)
-        number = invocation.count_pass((name, batch.records.sequence_numbers[0]))
-        return Notebook(batch.records, (name, number, self.policies.summary), stores, self.clock)
+        return Notebook(
+            batch.records,
+            (owner, self.policies.summary),
+            stores,
+            self.clock,
+            compares_payloads=not invocation.in_lambda,
+        )
 
     def _call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
         call = self._call(handler, context)
@@ -233,3 +258,10 @@ class Runner:
         if not isfinite(until_s):
             until_s = deadline.start_s + STORE_TIMEOUT_S
         return OpenLot(self.policies.lot, clock=self.clock, until_s=until_s, draw=self.draw)
+
+
+def _name_of(handler: Handler) -> str:
+    """Identify a handler across processes, even if the function creates it anew for each batch."""
+    if isinstance(handler, partial):
+        return _name_of(handler.func)
+    return getattr(handler, "__qualname__", type(handler).__qualname__)

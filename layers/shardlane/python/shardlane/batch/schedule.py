@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
+from math import inf
 
 
 class Schedule:
@@ -115,6 +116,10 @@ class Schedule:
         """The record that was taken stays unsettled. Its key stays claimed; others continue."""
         self.running -= 1
 
+    def block(self, keys: Iterable[str]) -> None:
+        """Before the first ``take``, keep all records of these keys from starting."""
+        self._claimed.update(dict.fromkeys(keys))
+
     def settle(self, position: int) -> None:
         """The record that was taken is done with; the next one of its key may start."""
         self._settled[position] = 1
@@ -153,16 +158,23 @@ class Schedule:
         while self._due and self._due[0][0] <= now_s:
             heappush(self._ready, heappop(self._due)[1])
 
-    def next_due_s(self) -> float | None:
+    def next_due_s(self, before: float = inf) -> float | None:
         """When the next waiting record may start, or None if none that may start waits."""
-        if self._due and self._due[0][1] < self._limit:
+        if not self._due:
+            return None
+        limit = min(self._limit, before)
+        if self._due[0][1] < limit:
             return self._due[0][0]
-        return min((due for due, position in self._due if position < self._limit), default=None)
+        return min((due for due, position in self._due if position < limit), default=None)
 
     @property
     def begun(self) -> bool:
         """Whether a record was ever taken."""
         return self._cursor > 0
+
+    @property
+    def has_claims(self) -> bool:
+        return bool(self._claimed)
 
     @property
     def finished(self) -> bool:

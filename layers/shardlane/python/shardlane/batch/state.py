@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.bulk import BulkCalls
 from shardlane.batch.event import EventRecords
-from shardlane.batch.invocation import Invocation
+from shardlane.batch.invocation import HandlerState, Invocation, stream_order
 from shardlane.batch.schedule import Schedule
 from shardlane.batch.source_event import SourceEvent
 from shardlane.clock import Clock, Deadline
@@ -17,6 +17,7 @@ from shardlane.credit import Credit
 from shardlane.errors import HandlerTimeout
 from shardlane.outcome import BatchOutcome, Failure
 from shardlane.policy import Action, Drop, Policies, Verdict
+from shardlane.rules import DropLimit
 from shardlane.settlement import Settlement
 
 if TYPE_CHECKING:
@@ -81,14 +82,18 @@ class Batch:
         source: SourceEvent | None = None,
         measures_latency: bool = False,
         invocation: Invocation | None = None,
+        shared: HandlerState | None = None,
         interrupts: bool = True,
         is_indivisible: bool = False,
+        redrive_event: SourceEvent | None = None,
     ) -> None:
         self.records = records
         self.schedule = Schedule(records.keys)
         self.policies = policies
         self.credit = credit or Credit(clock.monotonic_s)
-        self.settlement = Settlement(policies, lot, draw=draw, credit=self.credit)
+        self.shared = shared or HandlerState(DropLimit(policies, self.credit))
+        drops = self.shared.drops
+        self.settlement = Settlement(policies, lot, draw=draw, credit=self.credit, drops=drops)
         self.clock = clock
         self.deadline = deadline
         self.draw = draw
@@ -100,10 +105,12 @@ class Batch:
         """Whether a call is interrupted at the deadline. Otherwise it ends with the process."""
         self.is_first = (
             interrupts
+            or is_indivisible
             or not records.keys
-            or self.invocation.begins_with(records.sequence_numbers[0], source)
+            or self.invocation.begins_with(records.sequence_numbers[0], redrive_event)
         )
         """Whether the batch has the invocation's first record, which starts however late it is."""
+        self.is_out_of_time = self.has_succeeded = False
         self.counts_attempts = False
         """Whether each call is counted in the parking lot, to detect a record that crashes."""
         self.latencies_ms: dict[int, float] | None = {} if measures_latency else None
@@ -132,7 +139,7 @@ class Batch:
         """Former names of order keys. If one is lifted, its records need a new lookup."""
         self._first_failures: list[Failure] = []
         self._failed = self._parked = self._retries = 0
-        self._too_many_fail = self._needs_successes = False
+        self._too_many_fail = self.needs_successes = False
         self.blocked: str | None = None
         self.oldest_parked_ms: int | None = None
 
@@ -143,6 +150,11 @@ class Batch:
     def is_handled(self, position: int) -> bool:
         has_failed = position in self.errors or position in self.parked_behind
         return self.schedule.is_settled(position) and not has_failed
+
+    def count_handled(self, count: int) -> None:
+        if count:
+            self.has_succeeded = True
+            self.credit.handled(count)
 
     def heads_of(self, group: Sequence[int]) -> list[int]:
         """Return the first position of each key."""
@@ -170,26 +182,34 @@ class Batch:
         return FAIR_SHARE * self.invocation.timeout_s
 
     @property
+    def longest_call_s(self) -> float:
+        """The longest call of this handler. Until it has made one, that of the other handlers."""
+        if self.shared.longest_call_s is not None:
+            return self.shared.longest_call_s
+        return 0.0 if self.is_first else self.invocation.longest_call_s
+
+    @property
     def last_start_s(self) -> float:
         """When a call like the previous ones would no longer end before the margin."""
-        expected_s = 0.0 if self.interrupts else CALL_VARIATION * self.invocation.longest_call_s
+        expected_s = 0.0 if self.interrupts else CALL_VARIATION * self.longest_call_s
         return self.deadline.stop_s - expected_s
 
     @property
     def store_end_s(self) -> float:
-        """The deadline for bookkeeping in the store. After ``answer_s``, a timeout is expected."""
-        deadline = self.deadline
-        return deadline.answer_s if self.clock.monotonic_s() < deadline.answer_s else deadline.end_s
+        """The deadline for bookkeeping in the store. It always leaves time for the response."""
+        deadline, now_s = self.deadline, self.clock.monotonic_s()
+        return deadline.answer_s if now_s < deadline.answer_s else (now_s + deadline.end_s) / 2
 
     def note_duration(self, ran_s: float) -> None:
-        if ran_s > self.invocation.longest_call_s:
-            self.invocation.longest_call_s = ran_s
+        if ran_s >= (self.shared.longest_call_s or 0.0):
+            self.shared.longest_call_s = ran_s
+            self.invocation.longest_call_s = max(self.invocation.longest_call_s, ran_s)
 
     def fits(self, end_s: float) -> bool:
         return end_s < self.deadline.stop_s
 
     def has_time(self, now_s: float) -> bool:
-        return now_s < self.last_start_s and (self.interrupts or not self.invocation.is_out_of_time)
+        return now_s < self.last_start_s
 
     def may_start(self, now_s: float) -> bool:
         return self.has_time(now_s)
@@ -197,7 +217,7 @@ class Batch:
     def stop_for_time(self, position: int) -> None:
         """Leave the records from this position to the next delivery."""
         self.schedule.stop(position)
-        self.invocation.is_out_of_time = True
+        self.is_out_of_time = True
 
     # --- failures; except for ``count_attempt``, the caller holds the lock ----------------------
 
@@ -256,7 +276,7 @@ class Batch:
     def note_failure(self, position: int, verdict: Verdict) -> None:
         self._failed += 1
         self._too_many_fail |= verdict.too_many_fail
-        self._needs_successes |= verdict.needs_successes
+        self.needs_successes |= verdict.needs_successes
         if self._failed > MAX_FAILURES_SHOWN:
             return
         failure = Failure(self.records.record(position), verdict.action, verdict.reason, 0)
@@ -296,7 +316,7 @@ class Batch:
             first_unsettled=self._lowest(unsettled),
             recovered=len(recovered),
             recovered_reason=self.policies.reason(recovered[0]) if recovered else "",
-            needs_successes=self._needs_successes,
+            needs_successes=self.needs_successes,
         )
 
     def _lowest(self, positions: Sequence[int]) -> str | None:
@@ -305,4 +325,4 @@ class Batch:
 
 
 def _stream_order(failure: Failure) -> tuple[int, int]:
-    return int(failure.record.sequence_number), failure.record.sub_sequence_number
+    return stream_order(failure.record)
