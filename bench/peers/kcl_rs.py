@@ -50,5 +50,6 @@ Scheduler(
     record_processor_factory=Printer,
     region="us-east-1",
     initial_position="TRIM_HORIZON",
+    shard_sync_interval_millis=5_000,  # The default delays its start by up to a minute.
     **(POLLING if given.mode == "polling" else {"retrieval_mode": "FANOUT"}),
 ).run()
