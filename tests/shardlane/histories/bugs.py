@@ -259,12 +259,13 @@ BUGS: tuple[Bug, ...] = (
 SEARCHED_FROM: Mapping[Bug, int] = {
     a_failure_that_stops_is_dropped: 16,
     a_retry_lets_its_key_go: 24,
-    an_overrun_counts_as_handled: 16,
+    an_aggregates_records_share_its_outer_key: 2,
+    an_overrun_counts_as_handled: 35,
     goes_on_with_the_key_after_a_failure: 28,
     reports_every_failure: 15,
     reports_failures_only: 15,
     reports_the_highest_failure: 28,
-    starts_although_the_quarantine_is_unknown: 153,
+    starts_although_the_quarantine_is_unknown: 209,
     the_breaker_never_opens: 132,
     what_cannot_be_parked_counts_as_parked: 128,
 }
