@@ -65,8 +65,9 @@ class Hangs:
         if batch.schedule.running > 1:
             return None
         if self._probe is None and not hang.probe_succeeded and self._needs_success(hang):
-            self._probe = self._failures.take_probe(avoid=self.known)
-            if self._probe is None and batch.draw() < 0.5:
+            hung = [at for at, each in self.known.items() if each.had_s >= batch.fair_share_s]
+            self._probe = self._failures.take_probe(avoid=hung)
+            if self._probe is None and hang.timeouts > 1 and batch.draw() < 0.5:
                 # Every other key has hung too. Either they or this record may have recovered.
                 self._probe = self._failures.take_probe()
             if self._probe is not None:
