@@ -110,8 +110,9 @@ class WorkerSettings(Validated):
     memory_mb: Annotated[int, Field(ge=512, le=30_720)] = 1_024
     """A worker that read 10 MiB from each of 60 shards concurrently was measured at 820 MB."""
     stop_timeout_s: Annotated[int, Field(ge=30, le=120)] = 60
-    status_port: Annotated[int, Field(ge=0, le=65_535)] = 8_080
-    """The loopback port of the health check. Use 0 for an image of release 0.3 or earlier."""
+    status_port: Annotated[int | None, Field(ge=0, le=65_535)] = None
+    """The loopback port of the health check. The default is 8080 for a built image. Another image
+    has none by default, because releases before 0.4 reject the option."""
     lease_table: TableName = None
     parking_table: TableName = None
     payload_bucket: Annotated[BucketName | None, Field(description="a bucket name")] = None

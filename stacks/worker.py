@@ -23,6 +23,7 @@ from stacks.settings import StageSettings
 from stacks.stream import OrderStream
 
 BUILT = "built"
+STATUS_PORT = 8_080
 """The setting's word for the image of ``deploy/Dockerfile``."""
 # A lease is taken, renewed, checkpointed and released by conditional writes; the whole table is
 # read to see who holds what. ConditionCheckItem: parking is refused to who has lost the shard.
@@ -121,9 +122,15 @@ class Worker(Construct):
         )
         return task
 
+    @property
+    def _status_port(self) -> int:
+        if self._worker.status_port is not None:
+            return self._worker.status_port
+        return STATUS_PORT if self._worker.image == BUILT else 0
+
     def _health_check(self) -> ecs.HealthCheck:
         """ECS runs the check inside the container, so the status port stays on loopback."""
-        port = self._worker.status_port
+        port = self._status_port
         probe = GET_HEALTH.format(port=port) if port else "import os; os.kill(1, 0)"
         return ecs.HealthCheck(
             command=["CMD", "python", "-c", probe],
@@ -182,7 +189,7 @@ class Worker(Construct):
             *("--on-failure", self._settings.policy),
             *("--consumer", self._part.consumer),
             *("--parking-table", self._part.lot.table.table_name),
-            *(("--status-port", str(worker.status_port)) if worker.status_port else ()),
+            *(("--status-port", str(self._status_port)) if self._status_port else ()),
             "--metrics",
             "--quiet",
         ]

@@ -84,6 +84,7 @@ OTHERWISE = {
         "cpu_units": 512,
         "memory_mb": 1_024,
         "stop_timeout_s": 90,
+        "status_port": 8_080,
     },
     "stream_name": "order-events",
     "stream_mode": "on-demand",

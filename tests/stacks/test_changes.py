@@ -79,7 +79,7 @@ CHANGES: dict[str, tuple[Any, list[str]]] = {
     "worker.workers": (16, []),
     "worker.cpu_units": (512, []),
     "worker.memory_mb": (2_048, []),
-    "worker.status_port": (0, []),
+    "worker.status_port": (9_000, []),
     "worker.stop_timeout_s": (90, []),
     "worker.name": ("renamed-worker", []),
     "worker.lease_table": ("old-leases", ["AWS::DynamoDB::Table"]),

@@ -131,7 +131,7 @@ def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
 
 def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesized) -> None:
     """Synthesis stages the files and builds nothing: no Docker runs here."""
-    built = synthesized({"worker": {"image": "built", "status_port": 0}, "stream_arn": STREAM_ARN})
+    built = synthesized({"worker": {"image": "built"}, "stream_arn": STREAM_ARN})
     assert container(built)["Image"]
     (image,) = json.loads((built.folder / f"{STACK}.assets.json").read_text("utf-8"))[
         "dockerImages"
@@ -147,8 +147,13 @@ def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesiz
     lot = built.resolved(built.outputs["ParkingTableName"])
     assert (given.on_failure, given.parking_table, given.source) == ("park", lot, "polling")
     assert given.stream == STREAM_ARN
-    assert "--status-port" not in container(built)["Command"]
-    assert "/health" not in str(container(built)["HealthCheck"])
+    assert given.status_port == 8080
+
+
+def test_a_pinned_image_gets_no_option_that_an_earlier_release_rejects(synthesized):
+    pinned = container(synthesized({"worker": {"image": "public.ecr.aws/orders/worker:1"}}))
+    assert "--status-port" not in pinned["Command"]
+    assert "/health" not in str(pinned["HealthCheck"])
 
 
 START_MS = 1_780_000_020_000.0
