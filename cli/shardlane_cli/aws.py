@@ -15,8 +15,8 @@ from botocore import exceptions as aws
 from botocore.config import Config
 
 from shardlane.errors import ParkingError, ShardlaneError
+from shardlane.parking.table import MAX_CONNECTIONS
 from shardlane.record import OURS, RawRecord
-from shardlane_cli.concurrency import THREADS
 from shardlane_cli.text import option_words
 
 T = TypeVar("T")
@@ -63,14 +63,10 @@ class Clients:
         at = (service, answer_within_s)
         if at not in self._made:
             config = (
-                Config(
-                    connect_timeout=5,
-                    retries={"mode": "standard", "max_attempts": 3},
-                    max_pool_connections=2 * THREADS,
-                )
+                Config(connect_timeout=5, retries={"mode": "standard", "max_attempts": 3})
                 if answer_within_s is None
                 else Config(read_timeout=answer_within_s, retries={"total_max_attempts": 1})
-            )
+            ).merge(Config(max_pool_connections=MAX_CONNECTIONS))
             self._made[at] = self._session.client(
                 service, endpoint_url=self._endpoint_url, config=config
             )
