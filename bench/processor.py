@@ -1,4 +1,4 @@
-"""Compares the processor's time per batch with that of Powertools' ``BatchProcessor``.
+"""Compares the processor's CPU time per batch with that of Powertools' ``BatchProcessor``.
 
     python -m bench.processor
 
@@ -156,7 +156,7 @@ def compare(
     rounds: int,
     calls: int,
     most_ratio: float | None,
-    now_s: Callable[[], float] = time.perf_counter,
+    now_s: Callable[[], float] = time.process_time,
 ) -> Result:
     """``calls`` of one, then as many of the other, ``rounds`` times."""
     best = [float("inf"), float("inf")]
@@ -211,17 +211,16 @@ def measured(rounds: int) -> Sequence[Result]:
             rounds=max(2, rounds // 4),
             calls=1,
             most_ratio=1 / 8,
+            now_s=time.perf_counter,
         ),
     ]
 
 
 def with_real_client(records: int, rounds: int, calls: int) -> Result:
-    """Compare CPU time, which excludes the wait for the table but includes every thread."""
+    """CPU time excludes the wait for the table but includes every thread."""
     pair = decoding(parks=True, entrypoint=True, table="parking")
-    name, event = f"{records:,} records, park, entrypoint, boto3 (CPU time)", event_of(records, 50)
-    return compare(
-        name, pair, event, rounds=rounds, calls=calls, most_ratio=None, now_s=time.process_time
-    )
+    name, event = f"{records:,} records, park, entrypoint, boto3", event_of(records, 50)
+    return compare(name, pair, event, rounds=rounds, calls=calls, most_ratio=None)
 
 
 def main() -> int:
