@@ -22,8 +22,8 @@ from stacks.constructs.stream_source import READ_CONSUMER, READ_STREAM
 from stacks.settings import StageSettings
 from stacks.stream import OrderStream
 
-BUILT = "built"
 STATUS_PORT = 8_080
+BUILT = "built"
 """The setting's word for the image of ``deploy/Dockerfile``."""
 # A lease is taken, renewed, checkpointed and released by conditional writes; the whole table is
 # read to see who holds what. ConditionCheckItem: parking is refused to who has lost the shard.
