@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 from shardlane import FailurePolicy
-from shardlane.consumer import PrometheusCollector, Subscription
+from shardlane.consumer import PrometheusCollector, Subscription, workers
 from shardlane.errors import HandlerTimeout, SettingsError
 from shardlane_cli.status_server import status_server
 from tests.shardlane.consumer.realtime import TIMEOUT_S, Stream, running
@@ -53,6 +53,30 @@ def test_a_run_leaves_a_blocked_thread_behind_and_checkpoints_the_rest(batches, 
     assert lease.checkpoint.value == numbers[0]
     assert (lease.owner is not None) == cancels
     assert not subscription.health()
+
+
+def test_a_task_that_blocks_the_loop_times_out_only_the_call_that_created_it(caplog):
+    stream = Stream()
+    _, number = (
+        stream.put(data, data.decode())["SequenceNumber"] for data in (b"waits", b"blocks")
+    )
+    subscription = stream.subscription(leases=SharedMemoryStore(), handler_timeout_s=0.5)
+    unblocked = asyncio.Event()
+
+    async def query_database():
+        for _ in range(500):
+            if "so the worker stops" not in caplog.text:
+                threading.Event().wait(0.01)
+        unblocked.set()
+        subscription.stop()
+
+    async def handle(record):
+        await asyncio.gather(query_database() if record.text() == "blocks" else unblocked.wait())
+
+    with pytest.raises(HandlerTimeout, match=number) as raised:
+        asyncio.run(subscription.run(handle, workers(2)))
+    assert "in query_database" in raised.value.stack.splitlines()[0]
+    assert caplog.text.count("so the worker stops") == 1
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="only a forked child inherits signal handlers")

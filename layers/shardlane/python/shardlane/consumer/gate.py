@@ -52,13 +52,13 @@ def gate_of_loop() -> Gate:
 
 
 class Gate:
-    """Always open unless ``protect`` is running. Threads may use only ``wait`` and its deadline."""
+    """Always open unless ``protect`` is running. Threads may only ``wait`` and read attributes."""
 
     def __init__(self) -> None:
         self.threads_until_s = self.tasks_until_s = self._late_s = inf
         self.clock_s = loop_clock()
-        self.is_in_handler = False
-        """Whether the loop is running a task that passes the gate."""
+        self.worker: object = None
+        """The ``worker`` argument of ``gated`` while that task, or one that it created, runs."""
         self._loop = asyncio.get_running_loop()
         self._protected: list[Leases] = []
         self._opened = threading.Condition()
@@ -69,10 +69,10 @@ class Gate:
         self._factory: partial[asyncio.Future[Any]] | None = None
         self._reporter: BlockingCallReporter
 
-    def gated(self, coroutine: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def gated(self, coroutine: Coroutine[Any, Any, T], worker: object) -> Coroutine[Any, Any, T]:
         """Wrap a worker's coroutine, before ``protect``. Tasks that it creates are wrapped too."""
         self._has_tasks = True
-        return _Gated(coroutine, self)
+        return _Gated(coroutine, self, worker)
 
     def add_threads(self, pool: ThreadPool) -> None:
         with self._opened:
@@ -157,8 +157,8 @@ class Gate:
             self._factory = None
 
     def _create_task(self, factory: Any, loop: Any, coroutine: Any, **options: Any) -> Any:
-        if self.is_in_handler and asyncio.iscoroutine(coroutine):
-            coroutine = _Gated(coroutine, self)
+        if self.worker is not None and asyncio.iscoroutine(coroutine):
+            coroutine = _Gated(coroutine, self, self.worker)
         if factory is None:
             return asyncio.Task(coroutine, loop=loop, **options)
         return factory(loop, coroutine, **options)
@@ -167,11 +167,12 @@ class Gate:
 class _Gated(Coroutine[Any, Any, T]):
     """A task's coroutine that resumes only while the gate is open."""
 
-    __slots__ = ("_coroutine", "_error", "_gate")
+    __slots__ = ("_coroutine", "_error", "_gate", "_worker")
 
-    def __init__(self, coroutine: Coroutine[Any, Any, T], gate: Gate) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, T], gate: Gate, worker: object) -> None:
         self._coroutine = coroutine
         self._gate = gate
+        self._worker = worker
         self._error: BaseException | None = None
         """What to raise in the coroutine when it resumes, such as a cancellation."""
 
@@ -179,13 +180,13 @@ class _Gated(Coroutine[Any, Any, T]):
         gate = self._gate
         if gate.clock_s() >= gate.tasks_until_s:
             return next(gate.pause().__await__())
-        was_in_handler, gate.is_in_handler = gate.is_in_handler, True
+        before, gate.worker = gate.worker, self._worker
         try:
             if self._error is None:
                 return self._coroutine.send(value)
             return self._coroutine.throw(self._error)
         finally:
-            gate.is_in_handler, self._error = was_in_handler, None
+            gate.worker, self._error = before, None
 
     __next__ = send
 

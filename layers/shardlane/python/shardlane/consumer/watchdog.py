@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from shardlane.consumer.gate import gate_of_loop
 from shardlane.consumer.progress import Delivery
 from shardlane.errors import HandlerTimeout
 from shardlane.tracebacks import stack_of
@@ -71,6 +72,7 @@ class Watchdog:
 
     def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self._gate = gate_of_loop()
         self.error: HandlerTimeout | None = None
         """The first timeout."""
         self.is_reporting = False
@@ -117,7 +119,7 @@ class Watchdog:
             calls = list(self._calls.values())
             if not self._stopped.is_set():
                 self._time_out(calls)
-                _log_slow_calls(calls)
+                self._log_slow_calls(calls)
             if self._sampled_s >= self._protected_s + _PROTECT_INTERVAL_S:
                 self._protected_s = self._sampled_s
                 self.protect([x for x in calls if x.error or x.age_s >= _PROTECT_INTERVAL_S])
@@ -140,7 +142,7 @@ class Watchdog:
             call = before.get(slot)
             if call is None or call.deliveries is not deliveries:
                 call = WatchedCall(slot, deliveries)
-            elif self.loop_blocked_s <= elapsed_s or not _is_suspended(slot):
+            elif self.loop_blocked_s <= elapsed_s or not self._is_suspended(slot):
                 call.age_s += elapsed_s  # A blocked loop counts only for the call that blocks it.
             self._calls[slot] = call
 
@@ -155,7 +157,7 @@ class Watchdog:
             for call in late:
                 call.slot.timed_out = True
                 message = f"{call}: the handler did not return within {self.timeout_s:g} s"
-                call.error = HandlerTimeout(message, stack=_stack_of(call.slot))
+                call.error = HandlerTimeout(message, stack=self._stack_of(call.slot))
                 self.error = self.error or call.error
             self._on_loop(self.on_timeout)
             self.report(late)
@@ -176,21 +178,20 @@ class Watchdog:
         with contextlib.suppress(RuntimeError):  # The event loop may have closed.
             self._loop.call_soon_threadsafe(callback)
 
+    def _log_slow_calls(self, calls: Sequence[WatchedCall]) -> None:
+        first_with_stack: dict[str, WatchedCall] = {}
+        for call in calls:
+            if call.age_s >= SLOW_CALL_S and not call.is_logged:
+                call.is_logged, stack = True, self._stack_of(call.slot)
+                first = first_with_stack.setdefault(stack, call)
+                details = stack if first is call else f"  The stack is that of {first}"
+                message = "%s: the handler has been running for %.0f s\n%s"
+                _log.warning(message, str(call), call.age_s, details)
 
-def _log_slow_calls(calls: Sequence[WatchedCall]) -> None:
-    first_with_stack: dict[str, WatchedCall] = {}
-    for call in calls:
-        if call.age_s >= SLOW_CALL_S and not call.is_logged:
-            call.is_logged, stack = True, _stack_of(call.slot)
-            first = first_with_stack.setdefault(stack, call)
-            details = stack if first is call else f"  The stack is that of {first}"
-            message = "%s: the handler has been running for %.0f s\n%s"
-            _log.warning(message, str(call), call.age_s, details)
+    def _is_suspended(self, slot: Slot) -> bool:
+        """Return whether an async call, and every task that it created, is waiting."""
+        return slot.task is not None and self._gate.worker is not slot
 
-
-def _is_suspended(slot: Slot) -> bool:
-    return slot.task is not None and not getattr(slot.task.get_coro(), "cr_running", False)
-
-
-def _stack_of(slot: Slot) -> str:
-    return stack_of(slot.thread_id, None if slot.task is None else slot.task.get_coro())
+    def _stack_of(self, slot: Slot) -> str:
+        task = slot.task if self._is_suspended(slot) else None
+        return stack_of(slot.thread_id, None if task is None else task.get_coro())

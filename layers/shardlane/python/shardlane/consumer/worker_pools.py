@@ -169,7 +169,7 @@ class TaskWorkers:
 
     def start(self) -> None:
         gated = gate_of_loop().gated
-        self._tasks = [asyncio.create_task(gated(self._work(slot))) for slot in self.slots]
+        self._tasks = [asyncio.create_task(gated(self._work(slot), slot)) for slot in self.slots]
 
     async def failed(self) -> None:
         done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
