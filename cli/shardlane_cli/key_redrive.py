@@ -9,8 +9,9 @@ from contextlib import suppress
 from functools import partial
 
 from shardlane.clock import SystemClock
-from shardlane.consumer.timeouts import REDRIVE_PAUSE_NOTE
+from shardlane.consumer.redrive_turn import end_redrive_pause
 from shardlane.errors import ParkingError
+from shardlane.parking.editing import open_lot
 from shardlane.parking.operations import find_keys, make_due
 from shardlane.parking.stores import ParkedKey
 from shardlane_cli.aws import Clients
@@ -119,7 +120,7 @@ class KeyRedrive:
         if self._total:
             # Workers pause their redrives after one has timed out. A manual redrive ends that.
             with suppress(ParkingError):  # A role may be limited to the items of earlier releases.
-                self._lot.store.delete_note(self._lot.consumer, REDRIVE_PAUSE_NOTE)
+                end_redrive_pause(open_lot(self._lot.store, self._lot.consumer, SystemClock()))
 
     def _awaited(self, scheduled: Iterable[KeyResult]) -> Iterator[KeyResult]:
         """Follows the consumer's own redrives through the table."""

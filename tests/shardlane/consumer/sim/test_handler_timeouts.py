@@ -7,9 +7,11 @@ from itertools import pairwise
 import pytest
 
 from shardlane import FailurePolicy, Park, ParkingLot
+from shardlane.clock import SystemClock
 from shardlane.consumer import Source, Subscription, by_key, workers
-from shardlane.consumer.timeouts import REDRIVE_PAUSE_NOTE
+from shardlane.consumer.redrive_turn import end_redrive_pause
 from shardlane.errors import HandlerTimeout, SettingsError
+from shardlane.parking.editing import open_lot
 from shardlane.parking.operations import make_due
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.sim.stage import play
@@ -157,8 +159,25 @@ async def test_a_key_is_not_redriven_while_its_old_call_runs(stage):
     assert service.written == [0, 2, 1, 1, 3]
 
 
-@pytest.mark.parametrize("reason", ["HandlerTimeout: hung", "ValueError: invalid"])
-def test_automatic_redrives_end_one_process_in_15_minutes(reason):
+async def test_a_record_that_fails_beside_its_old_call_is_parked_with_a_hold(stage):
+    def hangs(number):
+        if service.timeouts:
+            raise Park("the old call has locked the row")
+        return True
+
+    service = Service(stage, hangs, exits=False)
+    put(stage, 1)
+    service.start()
+    await stage.until(2)
+    await asyncio.sleep(0.1)
+    await service.subscription.redrive(["key-0"])
+    assert (list(service.parked), stage.data) == (["key-0"], ["0", "0"])
+
+
+@pytest.mark.parametrize(
+    ("reason", "ended"), [("HandlerTimeout: hung", 1), ("ValueError: invalid", 2)]
+)
+def test_automatic_redrives_end_one_process_in_15_minutes(reason, ended):
     def park(number):
         raise Park(reason)
 
@@ -171,7 +190,7 @@ def test_automatic_redrives_end_one_process_in_15_minutes(reason):
         assert len(service.parked) == 12
         service.hangs = lambda number: True
         await asyncio.sleep(1_200)
-        assert len(service.timeouts) == 2
+        assert len(service.timeouts) == ended
         assert all(later - earlier >= 900 for earlier, later in pairwise(service.timeouts))
         assert len(service.parked) == 12
 
@@ -183,12 +202,13 @@ async def test_hung_keys_recover_within_two_minutes_of_a_manual_redrive(stage):
     put(stage, 5)
     service.start()
     await asyncio.sleep(200)
-    assert service.store.read_note("app", REDRIVE_PAUSE_NOTE)
+    lot = open_lot(service.store, "app", SystemClock())
+    assert lot.look_up(()).notes
     await stage.stop(service.subscription)
     fixed = stage.start(on_failure=service.policy, handler_timeout_s=600)
     for key in service.parked.values():  # These are the requests of `shardlane redrive --all`.
         assert make_due(service.store, key)
-    service.store.delete_note("app", REDRIVE_PAUSE_NOTE)
+    end_redrive_pause(lot)
     await asyncio.sleep(120)
     assert fixed.stats().counters.redriven == 2
 

@@ -206,7 +206,7 @@ class Failures:
             return True
         park = Park(self.policies.reason(error))
         park.__cause__ = error
-        await self._fail(delivery, park, hold_ms=HOLD_MS)
+        await self._fail(delivery, park)
         return False
 
     async def _passes_lot(self, delivery: Delivery, batch: Sequence[Delivery]) -> bool:
@@ -320,7 +320,6 @@ class Failures:
         delivery: Delivery,
         error: Exception,
         *,
-        hold_ms: float = 0,
         due_s: _DueTimes | None = None,
     ) -> None:
         delivery.failures += 1
@@ -332,22 +331,23 @@ class Failures:
             self.credit.handled(handled - self._credited)
             self._credited = handled
         try:
-            verdict = await self._judge(delivery, error, hold_ms)
+            verdict = await self._judge(delivery, error)
         except StoreUnavailable as unavailable:
             self._on_table_error(delivery, unavailable)
         else:
             self._carry_out(delivery, error, verdict, {} if due_s is None else due_s)
 
-    async def _judge(self, delivery: Delivery, error: Exception, hold_ms: float) -> Verdict:
+    async def _judge(self, delivery: Delivery, error: Exception) -> Verdict:
         """Return the verdict on a failure. With ``PARK``, the record is already in the lot."""
         drops = self.policies.of(error).action is Action.DROP
+        may_still_run = self.timeouts is not None and self.timeouts.hang_of(delivery) is not None
         finish = partial(
             self._settlement.finish,
             snapshot(delivery),
             error,
             delivery.failures,
             first_error=delivery.first_error,
-            hold_ms=hold_ms,
+            hold_ms=HOLD_MS if may_still_run else 0,
             batch_keys=self._count_keys(delivery.shard) if drops else 0,
         )
         if self._parking is None:

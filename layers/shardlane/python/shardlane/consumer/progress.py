@@ -112,6 +112,8 @@ class ShardProgress:
     """Wakes the shard's reader and lease writer. It must not call the channel."""
     is_redrive: bool = False
     """Whether the records come from the parking lot, in which case there is no lease."""
+    parked_key: str | None = None
+    """For a redrive, the key that it holds. It differs from the order key if ``key=`` changed."""
 
     backlog: deque[ServiceRecord | Delivery] = field(default_factory=deque)
     """Read but not admitted. A plain record becomes a ``Delivery`` only on admission, because

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, takewhile
 from math import inf
+from typing import Any, TypeVar
 
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.errors import ConsumerError
+from shardlane.consumer.held_record import snapshot
 from shardlane.consumer.lot_client import LotClient
 from shardlane.consumer.order_keys import check_redriven
 from shardlane.consumer.plan import WorkerPlan
 from shardlane.consumer.progress import Delivery, ShardProgress
+from shardlane.consumer.redrive_turn import RedriveTurn
 from shardlane.consumer.stall import HANGING_AFTER_S
 from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.threads import Signal, loop_caller
@@ -38,6 +41,12 @@ _EXTEND_S = 10.0
 _MAX_PAUSE_S = 10.0
 
 _Results = dict[int, Exception | None]
+T = TypeVar("T")
+
+
+class _Ended(ConsumerError):
+    def __init__(self) -> None:
+        super().__init__("the subscription ended before the redrive finished")
 
 
 @dataclass(eq=False, kw_only=True)
@@ -53,8 +62,8 @@ class Redriver:
     cancel_handlers: Callable[[ShardProgress], None]
     stream: str | None = None
     """The name under which the subscription parks records. Other records stay parked."""
-    key_filter: Callable[[], Awaitable[Callable[[ParkedKey], bool]]] | None = None
-    """Is awaited before each scheduled run, and returns a test for the keys that it may try."""
+    turn: RedriveTurn | None = None
+    """Is set if a call that hangs ends the process."""
 
     def __post_init__(self) -> None:
         self.stats: ParkingStats | None = None
@@ -66,16 +75,24 @@ class Redriver:
         """For each group of records in the channel, the errors of their handlers."""
         self._seek_s = -inf
         self._wakeup = Signal()
-        self._stopping = self._closed = False
+        self._stopped: asyncio.Future[None] = self._loop.create_future()
+        self._stopping = self._leaving = self._closed = False
+        self._tasks: set[asyncio.Task[Any]] = set()
+        """The tasks that may have holds or the turn to release."""
+        self._is_running: Callable[[ShardProgress], bool] = lambda shard: True
+        self._kept: set[str] = set()
+        """The keys that stay held when the subscription ends."""
 
     def is_finishing(self, key: str) -> bool:
         """Return whether the last parked records of a key are being handled."""
         return self._run is not None and key in self._run.finishing
 
-    def note_timeout(self, record: Record, error: Exception) -> ParkedKey | None:
+    def note_timeout(self, delivery: Delivery, error: Exception) -> None:
         """See ``Redrive.note_timeout``. It blocks, and any thread may call it."""
-        run = self._run
-        return None if run is None else run.note_timeout(record, error)
+        record = snapshot(delivery, delivery.shard.parked_key)
+        self._kept.add(record.order_key)
+        if (run := self._run) is not None:
+            run.note_timeout(record, error)
 
     def note_seek(self, age_s: float = 0.0) -> None:
         """Note a seek by this process, or by the previous owner of one of its shards."""
@@ -96,30 +113,71 @@ class Redriver:
         """Redrive the keys that are due once a minute, and continuously while a backlog drains."""
         next_s = self._loop.time() + INTERVAL_S
         while not await self._wakeup.wait(next_s):
-            began_s, before = self._loop.time(), self.counters.redriven
+            began_s, draining = self._loop.time(), False
             try:
-                admits = None if self.key_filter is None else await self.key_filter()
-                await self.redrive(None, budget_s=BUDGET_S, admits=admits)
+                run = self._run_due() if self.turn is None else self._run_turn(self.turn)
+                draining = await self._start(run)
                 if self.client.keys.needs_checks:
                     await self.client.refresh()  # Forget the keys that any process has lifted.
+            except _Ended:
+                return
             except ParkingError as error:
                 _log.warning("The redrive failed and runs again in a minute: %s", error)
-            draining = self.counters.redriven > before and self._loop.time() > began_s + 1
             next_s = began_s + (0 if draining else INTERVAL_S)
 
+    async def _run_due(self, admits: Callable[[ParkedKey], bool] = lambda key: True) -> bool:
+        """Return whether a backlog is draining."""
+        began_s, before = self._loop.time(), self.counters.redriven
+        await self._redrive(None, budget_s=BUDGET_S, admits=admits)
+        return self.counters.redriven > before and self._loop.time() > began_s + 1
+
+    async def _run_turn(self, turn: RedriveTurn) -> bool:
+        """A hang pauses every key, so suspects wait until no other key makes progress."""
+        suspects: list[str] = []
+        async with turn.taken() as may_try:
+
+            def admits(key: ParkedKey) -> bool:
+                if key.is_suspect and may_try(key):
+                    suspects.append(key.key_hash)
+                return not key.is_suspect and may_try(key)
+
+            draining, before = await self._run_due(admits), self.counters.redriven
+            if suspects and not draining:
+                await self._redrive(suspects, budget_s=BUDGET_S)
+            return draining or self.counters.redriven > before
+
     async def redrive(
+        self, hashes: Collection[str] | None, *, timeout_s: float | None, stream: str | None
+    ) -> dict[str, Redriven]:
+        """Redrive the keys with these hashes, or all keys that are due.
+
+        With ``stream``, redrive that stream's records instead, by default those of all keys. If the
+        caller is cancelled, the running calls still finish and the keys are released.
+        """
+        is_wanted = True
+        run = self._redrive(hashes, timeout_s=timeout_s, stream=stream, is_wanted=lambda: is_wanted)
+        try:
+            return await asyncio.shield(self._start(run))
+        finally:
+            is_wanted = False
+
+    def _start(self, run: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(run)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Nobody may wait.
+        return task
+
+    async def _redrive(
         self,
         hashes: Collection[str] | None,
         *,
         budget_s: float = inf,
         timeout_s: float | None = None,
         stream: str | None = None,
-        admits: Callable[[ParkedKey], bool] | None = None,
+        admits: Callable[[ParkedKey], bool] = lambda key: True,
+        is_wanted: Callable[[], bool] = lambda: True,
     ) -> dict[str, Redriven]:
-        """Redrive the keys with these hashes, or all keys that are due.
-
-        With ``stream``, redrive that stream's records instead, by default those of all keys.
-        """
         client, metrics = self.client, dict[str, float]()
         lot = await client.open()
         if stream is not None and hashes is None:
@@ -136,24 +194,26 @@ class Redriver:
                 suspect_hold_ms=1000 * SUSPECT_HOLD_S,
                 keys=hashes,
                 budget_s=budget_s,
-                should_continue=lambda: not self._stopping,
+                should_continue=lambda: is_wanted() and not self._stopping,
                 until_s=None,
                 workers=self.plan.count,
                 bulk_size=self.plan.count if self.plan.batches else None,
                 stream=stream or self.stream,
-                key_filter=admits or (lambda key: True),
+                key_filter=admits,
                 logger=_log,
                 publish=metrics.update,
             )
             try:
                 while records := await client.call(run.claim):
                     await client.call(run.commit, await self._handle_claim(run, records))
-                await client.call(run.close)
+                await client.call(run.close, self._kept)
             finally:
                 self._run = None
+        if self._leaving:
+            raise _Ended
         if run.error:
             raise StoreUnavailable(run.error)
-        if hashes is None and not self._stopping:
+        if hashes is None and is_wanted() and not self._stopping:
             self.stats = ParkingStats(
                 parked_keys=int(metrics.get("ParkedKeys", 0)),
                 resting_keys=int(metrics.get("RestingKeys", 0)),
@@ -171,14 +231,25 @@ class Redriver:
         """Start no more records, and wait for the running ones."""
         self._stopping = True
         self._wakeup.set()
-        try:
-            async with asyncio.timeout(within_s), self._lock:
-                pass
-        except TimeoutError:
+        self._stopped.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=within_s)
+
+    async def leave(self, is_running: Callable[[ShardProgress], bool], within_s: float) -> None:
+        """After the workers have stopped, store their results and release the idle keys."""
+        self._is_running = is_running
+        self._abandon()
+        await self.stop(within_s)
+        if self._kept:
             _log.warning("A redriven record is still running. Its key waits until its hold expires")
 
     def close(self) -> None:
-        self._stopping = self._closed = True
+        """Store no more results."""
+        self._closed = True
+        self._abandon()
+
+    def _abandon(self) -> None:
+        self._stopping = self._leaving = True
         for shard in self._errors:
             self.channel.close(shard, lost=True)
 
@@ -209,13 +280,13 @@ class Redriver:
         finally:
             extending.cancel()
         if self._closed:
-            raise ConsumerError("the subscription ended before the redrive finished")
+            raise _Ended
         return results
 
     async def _extend_holds(self, run: Redrive) -> None:
         """Keep the keys of a slow claim. Runs until it is cancelled."""
-        # A key filter comes with a handler timeout, whose watchdog keeps holds even after a stop.
-        hold_ms = 1000 * self._hold_s if self.key_filter is None else run.claim_hold_ms
+        # A turn comes with a handler timeout, whose watchdog keeps holds even after a stop.
+        hold_ms = 1000 * self._hold_s if self.turn is None else run.claim_hold_ms
         last_start_s = self._loop.time() + self._hold_s / 2
         while True:
             await asyncio.sleep(_EXTEND_S)
@@ -243,6 +314,7 @@ class Redriver:
             deadline_s=began_s + run.claim_hold_ms / 2_000,
             notify=loop_caller(self._loop)(changed.set),
             is_redrive=True,
+            parked_key=records[0].order_key,
         )
         deliveries = [_delivery(shard, each) for each in records]
         errors = self._errors[shard] = {}
@@ -250,7 +322,7 @@ class Redriver:
             for each in deliveries:
                 self.assign_keys(each)
             await check_redriven(self.client, records, deliveries)
-            for each in deliveries:
+            for each in () if self._leaving else deliveries:
                 if each.key_error is not None:
                     errors[each] = each.key_error
                     break
@@ -261,18 +333,23 @@ class Redriver:
             raise
         finally:
             del self._errors[shard]
+        if self._leaving and self._is_running(shard):
+            self._kept.add(records[0].order_key)
+            errors.clear()  # Storing a failure would release the key.
         handled = len(list(takewhile(lambda each: each.state == "settled", deliveries)))
         self.counters.redriven += handled
         if errors and self.channel.upcoming() and not self._stopping:
             # Records that time out again must leave at least half of the time to the stream.
-            await asyncio.sleep(min(self._loop.time() - began_s, _MAX_PAUSE_S))
+            await asyncio.wait(
+                [self._stopped], timeout=min(self._loop.time() - began_s, _MAX_PAUSE_S)
+            )
         failed = [errors[each] for each in deliveries[handled : handled + 1] if each in errors]
         return [*[None] * handled, *failed]
 
     async def _wait_until_idle(self, shard: ShardProgress, changed: Signal) -> None:
         began_s = self._loop.time()
         until_s = inf if self._timeout_s is None else began_s + self._timeout_s
-        while not (self.channel.is_idle(shard) or self._closed):
+        while not (self.channel.is_idle(shard) or self._leaving):
             warning_s = self._loop.time() + HANGING_AFTER_S + self.plan.wait_s
             wake_s = min(until_s, warning_s)
             if await changed.wait(None if wake_s == inf else wake_s):

@@ -31,12 +31,13 @@ from shardlane.consumer.position import Position
 from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.reader import Service
 from shardlane.consumer.redrive import Redriver
+from shardlane.consumer.redrive_turn import RedriveTurn
 from shardlane.consumer.shard_consumer import ShardConsumer
 from shardlane.consumer.shard_sync import ShardSync
 from shardlane.consumer.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
 from shardlane.consumer.threads import loop_clock
-from shardlane.consumer.timeouts import Takeover, Timeouts
+from shardlane.consumer.timeouts import Timeouts
 from shardlane.consumer.watchdog import Watchdog
 from shardlane.consumer.worker_pools import TaskWorkers, ThreadWorkers, WorkerPool
 from shardlane.order_key import KeyFunction
@@ -107,7 +108,6 @@ class Run:
         self._workers = self._new_workers(handler)
         self._timed_out: asyncio.Future[None] = self._loop.create_future()
         self.watchdog = self._new_watchdog()
-        self._taken: dict[str, Takeover] = {}
         self._sync: ShardSync
         self._coordinator: LeaseCoordinator | None = None
 
@@ -149,6 +149,9 @@ class Run:
     def _new_watchdog(self) -> Watchdog:
         parking, timeout_s, timeouts = self.parking, self._settings.handler_timeout_s, None
         if parking is not None and timeout_s is not None:
+            parking.redriver.turn = turn = RedriveTurn(
+                parking.client, parking.redriver.stream or ""
+            )
             self.failures.timeouts = timeouts = Timeouts(
                 client=parking.client,
                 channel=self.channel,
@@ -157,9 +160,8 @@ class Run:
                 redriver=parking.redriver,
                 slots=self._workers.slots,
                 timeout_s=timeout_s,
-                first_shard=self._first_shard,
+                turn=turn,
             )
-            parking.redriver.key_filter = timeouts.redrive_filter
         return Watchdog(
             slots=self._workers.slots,
             timeout_s=timeout_s,
@@ -173,12 +175,6 @@ class Run:
         self.channel.stop()
         if not self._timed_out.done():
             self._timed_out.set_result(None)
-
-    def _first_shard(self) -> Takeover | None:
-        coordinator = self._coordinator
-        if coordinator is None or (first := coordinator.first_shard_id) not in coordinator.shards:
-            return None
-        return self._taken[first]
 
     def _new_parking(self) -> Parking | None:
         policies = self._settings.policies
@@ -240,7 +236,6 @@ class Run:
             self.parking.client.transactions.access = self._sync.access
 
         def consumer_of(held: HeldLease) -> ShardConsumer:
-            self._taken[held.lease.shard_id] = Takeover(self._clock_s(), bool(held.lease.switches))
             consumer: ShardConsumer = ShardConsumer(
                 held=held,
                 sync=self._sync,
@@ -323,6 +318,7 @@ class Run:
                 await self._leave(coordinator)
             else:
                 await self._workers.stop(_GRACE_S)
+                await self._leave_redrives()
         finally:
             self.watchdog.stop()
             await _cancelled(*work)
@@ -341,7 +337,14 @@ class Run:
         await _until(lambda: not watchdog.is_reporting, self._timings.ttl_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._timings.answer_s):
-                await coordinator.leave(lambda x: not watchdog.error and workers.is_running(x))
+                await asyncio.gather(
+                    coordinator.leave(lambda x: not watchdog.error and workers.is_running(x)),
+                    self._leave_redrives(),
+                )
+
+    async def _leave_redrives(self) -> None:
+        if self.parking is not None:
+            await self.parking.redriver.leave(self._workers.is_running, self._timings.answer_s)
 
     def _only_hung_calls_remain(self) -> bool:
         return all(slot.timed_out or not slot.call for slot in self._workers.slots)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import ceil
@@ -24,14 +24,14 @@ from typing import NamedTuple
 
 from shardlane.consumer.channel import Channel
 from shardlane.consumer.crashes import CrashDetector
-from shardlane.consumer.held_record import snapshot
 from shardlane.consumer.lot_client import LotClient
 from shardlane.consumer.progress import Delivery, ShardProgress
 from shardlane.consumer.redrive import Redriver
+from shardlane.consumer.redrive_turn import RedriveTurn
 from shardlane.consumer.watchdog import Slot, WatchedCall
 from shardlane.credit import Credit
 from shardlane.errors import ParkingError
-from shardlane.parking.keys import MINUTE_MS, SKEW_MS, UNTRIED, ParkedKey, key_hash
+from shardlane.parking.keys import SKEW_MS, key_hash
 from shardlane.parking.lot import OpenLot
 from shardlane.parking.records import new_token
 
@@ -39,8 +39,6 @@ _log = logging.getLogger(__name__)
 
 HOLD_MS = 30_000
 """With ``SKEW_MS``, this lets the old process miss three renewals of its hold."""
-REDRIVE_PAUSE_NOTE = "redrive-pause"
-_REDRIVE_PAUSE_MS = 15 * MINUTE_MS
 _PARTS = 100
 """Into how many calls a batch is divided. Halving would cost a process for every step."""
 _PROBE_S = 5.0
@@ -63,13 +61,6 @@ class Hang(NamedTuple):
     stack: str
 
 
-class Takeover(NamedTuple):
-    """When a lease was taken, and whether its previous owner failed to release it."""
-
-    at_s: float
-    had_expired: bool
-
-
 @dataclass(slots=True)
 class _Note:
     hangs: list[Hang]
@@ -89,13 +80,11 @@ class Timeouts:
     redriver: Redriver
     slots: Sequence[Slot]
     timeout_s: float
-    first_shard: Callable[[], Takeover | None]
-    """Describes this process's lease of the stream's first shard, if it has that lease."""
+    turn: RedriveTurn
 
     def __post_init__(self) -> None:
         self._inherited: dict[ShardProgress, _Note] = {}
         self._reported: dict[ShardProgress, list[Hang]] = {}
-        self._pauses_all_keys = False
 
     # --- in the process whose call timed out ------------------------------------------------
 
@@ -134,19 +123,18 @@ class Timeouts:
 
     def _pause_redrives(self, lot: OpenLot, call: WatchedCall, delivery: Delivery) -> None:
         assert call.error is not None
-        key = None
+        with _logging_errors("pause the redrives"):
+            self.turn.leave_note(lot)
         with _logging_errors("store the timeout of a redriven record"):
-            key = self.redriver.note_timeout(snapshot(delivery), call.error)
-        # If a key hangs that has not done so before, any other parked key may hang too.
-        self._pauses_all_keys |= key is None or not key.is_suspect
-        until_ms = self.client.clock.wall_ms() + _REDRIVE_PAUSE_MS
-        _write(lot, REDRIVE_PAUSE_NOTE, [until_ms, self._pauses_all_keys])
+            self.redriver.note_timeout(delivery, call.error)
 
     def protect(self, calls: Sequence[WatchedCall]) -> None:
         """Keep redrives away from the keys of timed-out calls, and of slow redriven calls."""
         lot = self.client.opened
+        with _logging_errors("update the note of a redrive"):
+            self.turn.refresh()
         keys = {
-            each.order_key
+            each.shard.parked_key or each.order_key
             for call in calls
             for each in call.deliveries
             if call.error is not None or each.shard.is_redrive
@@ -217,31 +205,6 @@ class Timeouts:
                         await self.client.call(lot.delete_note, _note_name(shard))
                         del self._inherited[shard]
 
-    # --- in every process -------------------------------------------------------------------
-
-    async def redrive_filter(self) -> Callable[[ParkedKey], bool]:
-        """Return which keys a scheduled redrive may try without ending too many processes.
-
-        Only one process tries failing keys, because several would hang before any of them could
-        pause the others. It waits until a call of its predecessor would have timed out.
-        """
-        lease, now_s = self.first_shard(), self.client.clock.monotonic_s()
-        lot = await self.client.open()
-        text = await self.client.call(lot.read_note, REDRIVE_PAUSE_NOTE)
-        until_ms, pauses_all_keys = _parse_pause(text)
-        is_paused = self.client.clock.wall_ms() < until_ms
-
-        def may_try(key: ParkedKey) -> bool:
-            if is_paused and (pauses_all_keys or key.is_suspect):
-                return False
-            if lease is None or self.first_shard() != lease:
-                return key.flowing and not key.is_suspect
-            if not key.is_suspect or (key.tries == UNTRIED and not lease.had_expired):
-                return True  # An operator's request after a deployment must not wait.
-            return now_s > lease.at_s + self.timeout_s + _PROBE_S
-
-        return may_try
-
 
 def _place(delivery: Delivery) -> tuple[int, int]:
     return int(delivery.sequence_number), delivery.sub
@@ -267,14 +230,6 @@ def _parse_hangs(text: str) -> list[Hang]:
         ]
     except (ValueError, TypeError):
         return []
-
-
-def _parse_pause(text: str) -> tuple[float, bool]:
-    try:
-        until_ms, pauses_all_keys = json.loads(text)
-        return float(until_ms), bool(pauses_all_keys)
-    except (ValueError, TypeError):
-        return 0.0, False
 
 
 @contextmanager

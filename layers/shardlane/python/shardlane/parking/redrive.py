@@ -211,8 +211,12 @@ class Redrive:
                 return hold.before
         return None
 
-    def close(self) -> dict[str, Any]:
-        """Release the remaining holds, publish metrics and return the function's response."""
+    def close(self, keep: Collection[str] = ()) -> dict[str, Any]:
+        """Release the remaining holds, publish metrics and return the function's response.
+
+        The order keys in ``keep`` stay held, because their calls may still be running.
+        """
+        self._held.holds = [hold for hold in self._held.holds if hold.key.key not in keep]
         self._is_over = True
         with self._ending_if_unavailable():
             self._held.close()

@@ -50,8 +50,6 @@ class LeaseCoordinator:
         """Those that are held."""
         self.undrained: list[Undrained] = []
         """Shards that were given up while handlers still ran."""
-        self.first_shard_id: str | None = None
-        """The lowest ID among the unfinished shards that had a holder in the last scan."""
         self._keeps: Callable[[ShardProgress], bool] | None = None
         """The argument of ``leave``, once that was called."""
         self._table = self.sync.table
@@ -135,8 +133,6 @@ class LeaseCoordinator:
             self._note(rows)
             return 0
         self.sync.ages.saw(rows, self._clock_s())
-        held = (row.shard_id for row in rows if row.holder is not None and not row.is_ended)
-        self.first_shard_id = min(held, default=None)
         found, answers = self._plan(rows), list[Answer]()
         for first in range(0, len(found.take), _AT_ONCE):
             if self._stopping:
