@@ -83,7 +83,9 @@ class Gate:
         with self._opened:
             while self.clock_s() >= self._late_s or self._limit.is_reached:
                 self._opened.wait()
-            self._limit.starts += 1
+            self._limit.on_start()
+            if self._limit.max_calls == inf:
+                self.threads_until_s = self._late_s
             self._opened.notify()  # One at a time, so that the gate can close behind a few.
 
     def pause(self) -> asyncio.Future[None]:

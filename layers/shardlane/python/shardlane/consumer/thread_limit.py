@@ -43,6 +43,12 @@ class ThreadLimit:
     def is_reached(self) -> bool:
         return self.max_calls < inf and self._running() + 1 > self.max_calls
 
+    def on_start(self) -> None:
+        """Checking the limit is slow, so the initial one ends as soon as calls prove short."""
+        self.starts += 1
+        if self.starts >= _MANY_STARTS and not self._was_reduced:
+            self.max_calls = inf
+
     def on_late_loop(self) -> None:
         """A loop can be late for other reasons, so measure the wait for the GIL itself."""
         if (running := self._running()) > _MIN_CALLS and gil_wait_s() > _MAX_GIL_WAIT_S:
