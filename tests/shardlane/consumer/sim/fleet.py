@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from shardlane import Backoff, Drop, FailurePolicy, Record
+from shardlane import Backoff, Drop, FailurePolicy, PartialFailure, Record
 from shardlane.consumer import redrive as _redrive
 from shardlane.consumer.channel import HeldRecord
 from shardlane.consumer.config import Bounds, Environment, Tuning
@@ -20,7 +20,7 @@ from shardlane.consumer.source import Source
 from shardlane.consumer.stats import RunResult
 from shardlane.consumer.subscription import Subscription
 from shardlane.consumer.worker_pools import WorkerPlan, by_key, workers
-from shardlane.errors import StoreUnavailable
+from shardlane.errors import HandlerTimeout, StoreUnavailable
 from shardlane_lab.kinesis.model import Kinesis
 from shardlane_lab.virtual_time import wall_ms
 from tests.shardlane.consumer.sim.conflicts import LeaseItems
@@ -58,11 +58,15 @@ class Trouble:
         self._seed = seed
         self._setting = setting
         self._failures: dict[int, int] = {}
+        self._were_slow: set[int] = set()
 
     def takes_s(self, number: int) -> float:
         random = Random(f"{self._seed}/takes/{number}")
         if random.random() >= self._setting.slow:
             return random.choice([0.0, random.uniform(0, 0.03)])
+        if self._setting.handler_timeout_s and number in self._were_slow:
+            return 0.0  # Otherwise it would never be handled.
+        self._were_slow.add(number)
         return random.choice([2.0, 4.0, 4.0, 14.0])
 
     def fails(self, number: int) -> bool:
@@ -141,6 +145,10 @@ class SimulatedMachine:
         if self._subscription is not None and self.is_running:
             self._subscription.stop()
 
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
     def seek(self) -> None:
         if self._subscription is not None and self.is_running:
             self._request(_seek_quietly, self._subscription)
@@ -162,8 +170,9 @@ class SimulatedMachine:
         context.run(MACHINE.set, self._owner)
         self._requests.append(self._services.loop.create_task(checked(), context=context))
 
-    async def ended(self) -> RunResult | None:
-        return None if self._task is None else await self._task
+    async def ended(self) -> None:
+        if self._task is not None:
+            await asyncio.wait([self._task])
 
     def bury(self) -> None:
         """At the end of the world: what crashed may be cleaned up."""
@@ -193,6 +202,7 @@ class SimulatedMachine:
             leases=FaultyStore(services.table, store_link, services.ledger, services.items),
             start=services.start,
             on_failure=self._policy(lot_link),
+            handler_timeout_s=setting.handler_timeout_s,
             kinesis=FaultyKinesis(services.model, wall_ms, kinesis_link, services.ledger, owner),
             tuning=Tuning(
                 bounds=Bounds(
@@ -219,9 +229,14 @@ class SimulatedMachine:
     async def _run(self, subscription: Subscription) -> RunResult | None:
         try:
             if self._setting.plan == "batches":
-                ending = await subscription.run_batches(self._handle_batch, size=7, wait_ms=30)
+                ending = await subscription.run_batches(
+                    self._handle_batch, size=7, wait_ms=30, unique_keys=self._setting.unique_keys
+                )
             else:
                 ending = await subscription.run(self._handle, self._plan())
+        except HandlerTimeout:
+            self._services.ledger.noted(f"{self.name} timed out")
+            return None
         except Exception as error:  # nothing in a history justifies it
             self._services.ledger.fail(f"{self.name} died: {error!r}")
             return None
@@ -246,11 +261,33 @@ class SimulatedMachine:
     async def _handle_batch(self, records: Sequence[Record]) -> None:
         numbers = [self._started(record) for record in records]
         await asyncio.sleep(max(map(self._trouble.takes_s, numbers)) / 4)
+        if self._setting.partial:
+            self._accept_part(records)
+            return
         if any(self._trouble.fails(number) for number in numbers):
-            raise RuntimeError("trouble in the batch")
+            error = ConnectionError if self._setting.unique_keys else RuntimeError
+            raise error("trouble in the batch")
         for number in numbers:
             self._services.ledger.reached(self.name, number)
             self._settled(number, may_drop=False)
+
+    def _accept_part(self, records: Sequence[Record]) -> None:
+        """Without ``unique_keys``, the worker must repeat what follows a key's rejected record."""
+        errors, rejected = {}, set()
+        for index, record in enumerate(records):
+            number = int(record.data)
+            if record.order_key in rejected and not self._setting.unique_keys:
+                continue
+            self._services.ledger.reached(self.name, number)
+            try:
+                if self._trouble.fails(number):
+                    raise (ConnectionError if number % 2 else RuntimeError)("rejected")
+                self._settled(number)
+            except Exception as error:
+                errors[index] = error
+                rejected.add(record.order_key)
+        if errors:
+            raise PartialFailure(errors)
 
     def _started(self, record: Record) -> int:
         assert isinstance(record, HeldRecord)

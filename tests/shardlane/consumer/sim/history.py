@@ -8,7 +8,7 @@ from typing import Literal
 
 MACHINES = ("m1", "m2", "m3")
 Kind = Literal[
-    "start", "stop", "crash", "freeze", "cut", "storm", "split", "merge", "seek", "burst"
+    "start", "stop", "crash", "freeze", "cut", "storm", "split", "merge", "seek", "burst", "cancel"
 ]
 _KINDS: tuple[Kind, ...] = (
     *("crash", "freeze", "freeze", "cut", "storm", "split", "split", "merge"),
@@ -62,6 +62,11 @@ class Setting:
     """Whether what fails twice is parked, and its key with it; else it is tried until it works."""
     conflicts: bool = False
     """Whether parking transactions take time, and conflict with other requests to their lease."""
+    partial: bool = False
+    """Whether a batch handler names its failed records with ``PartialFailure``."""
+    unique_keys: bool = False
+    handler_timeout_s: float | None = None
+    """A timeout ends the run, and its call continues."""
     skew_s: dict[str, float] = field(default_factory=dict)
     """What a machine's wall clock is off by."""
 
@@ -79,8 +84,8 @@ class History:
         return "\n".join(lines)
 
 
-def drawn(seed: int) -> History:
-    """A history with a bit of everything."""
+def basic(seed: int) -> History:
+    """Regression tests name these histories by seed, so new features belong in ``drawn``."""
     random = Random(f"{seed}/history")
     parks = Random(f"{seed}/parks").random() < 0.4
     setting = _setting(random, parks=parks)
@@ -90,6 +95,23 @@ def drawn(seed: int) -> History:
     events += [_event(random) for _ in range(random.randint(3, 12))]
     if random.random() < 0.3:
         events += _rolling_restart(random)
+    return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)))
+
+
+def drawn(seed: int) -> History:
+    """A basic history that may also have partial failures, cancellations and timeouts."""
+    history = basic(seed)
+    setting, events = history.setting, list(history.events)
+    options = Random(f"{seed}/options")
+    if setting.plan == "batches":
+        partial, unique_keys = options.random() < 0.6, options.random() < 0.5
+        setting = replace(setting, partial=partial, unique_keys=unique_keys)
+    if options.random() < 0.25:
+        for machine in options.sample(MACHINES, 2):
+            at_s = options.uniform(5, 40)
+            events += [Event(at_s, "cancel", machine), Event(at_s + 4, "start", machine)]
+    if options.random() < 0.2:
+        setting = replace(setting, handler_timeout_s=3 if setting.plan == "batches" else 10)
     return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)))
 
 

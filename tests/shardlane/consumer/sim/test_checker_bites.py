@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.shardlane.consumer.sim.bugs import BUGS, Bug
-from tests.shardlane.consumer.sim.history import drawn
+from tests.shardlane.consumer.sim.history import basic
 from tests.shardlane.consumer.sim.world import play
 from tests.support.shrink import shrunk
 
@@ -31,7 +31,7 @@ FOUND_BY = {
 def first_breaking(bug: Bug) -> int | None:
     begin = FOUND_BY.get(bug.__name__, 0)
     seeds = (*range(begin, MOST_SEEDS), *range(begin))
-    return next((seed for seed in seeds if play(drawn(seed)).breach is not None), None)
+    return next((seed for seed in seeds if play(basic(seed)).breach is not None), None)
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
@@ -42,7 +42,7 @@ def test_the_checker_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_error_in_a_seek_breaks_the_history(monkeypatch):
     monkeypatch.delattr("shardlane.consumer.run.Run.seek")
-    result = play(drawn(FOUND_BY["a_seek_keeps_the_old_generation"]))
+    result = play(basic(FOUND_BY["a_seek_keeps_the_old_generation"]))
     assert "raised AttributeError" in str(result.breach)
 
 
@@ -50,7 +50,7 @@ def test_a_breaking_history_is_made_shorter(monkeypatch: pytest.MonkeyPatch) -> 
     BUGS[0](monkeypatch)
     seed = first_breaking(BUGS[0])
     assert seed is not None
-    history = drawn(seed)
+    history = basic(seed)
     shortest = shrunk(history, lambda each: play(each).breach is not None)
     assert play(shortest).breach is not None
     assert len(shortest.events) < len(history.events)

@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.shardlane.consumer.sim.history import drawn
+from tests.shardlane.consumer.sim.history import basic, drawn
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.world import Result, play
 
@@ -35,7 +35,7 @@ FOUND = {
 
 @pytest.mark.parametrize("seed", FOUND, ids=FOUND.get)
 def test_a_history_that_was_found_keeps_the_contract(seed: int) -> None:
-    breach = breach_of(drawn(seed))
+    breach = breach_of(basic(seed))
     assert breach is None, breach
 
 
@@ -50,7 +50,10 @@ def test_histories_have_a_bit_of_everything() -> None:
     assert kinds >= {"crash", "freeze", "cut", "storm", "split", "merge", "seek", "stop", "burst"}
     assert {history.setting.fan_out for history in histories} == {True, False}
     assert {history.setting.plan for history in histories} == {"loop", "keyed", "pool", "batches"}
-    results = [played(seed) for seed in range(30)]
+    assert "cancel" in kinds
+    for name in ("partial", "unique_keys", "conflicts", "handler_timeout_s"):
+        assert any(getattr(history.setting, name) for history in histories), name
+    results = [played(seed) for seed in range(SEEDS)]
     assert sum(result.duplicates > 0 for result in results) >= 5
     assert sum(result.leases_lost > 0 for result in results) >= 5
     assert sum(result.parkings > 0 for result in results) >= 3

@@ -139,13 +139,15 @@ class World:
     async def _heal(self) -> None:
         """Nothing breaks any more; somebody is there to do the work."""
         self._sky.weather = CALM
+        # A record can time out once on each machine, and its key is then held again.
+        within_s = PROGRESS_WITHIN_S * (1 + len(MACHINES) * bool(self._setting.handler_timeout_s))
         left, deadline_s = -1, 0.0
         while self._ledger.undelivered():
             if not any(machine.is_running for machine in self._machines.values()):
                 self._machines[MACHINES[0]].start()
             lost = self._ledger.undelivered()
             if len(lost) != left:
-                left, deadline_s = len(lost), self._loop.time() + PROGRESS_WITHIN_S
+                left, deadline_s = len(lost), self._loop.time() + within_s
             if self._loop.time() > deadline_s:
                 self._ledger.fail(f"{len(lost)} records were never handled: {lost[:3]}")
                 return
