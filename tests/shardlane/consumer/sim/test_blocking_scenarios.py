@@ -83,7 +83,7 @@ def test_leases_can_be_taken_while_handlers_block():
 
 
 def test_without_the_gate_the_leases_are_lost(monkeypatch):
-    monkeypatch.setattr(Gate, "gated", lambda self, coroutine: coroutine)
+    monkeypatch.setattr(Gate, "gated", lambda self, coroutine, worker: coroutine)
     assert consume(at_once, 0.3)[0] > 0
 
 

@@ -158,3 +158,13 @@ async def test_a_cancelled_request_releases_its_key_after_the_running_call(stage
     assert remaining(store) == {"alice": (5, True)}
     await asyncio.sleep(10)
     assert (stage.data, remaining(store)) == (["0", "1"], {"alice": (3, False)})
+
+
+async def test_a_key_that_hangs_for_the_first_time_is_free_soon_after_its_call_ends(stage):
+    store, policy = lot_of(stage, [parked_key()])
+    start(stage, policy, lambda record: asyncio.sleep(140))
+    for _ in range(3):
+        await asyncio.sleep(66)
+        assert remaining(store) == {"alice": (1, True)}
+    await asyncio.sleep(95)
+    assert remaining(store) == {"alice": (1, False)}

@@ -190,7 +190,7 @@ class Redriver:
                 self.policies,
                 clock=client.clock,
                 draw=client.draw,
-                hold_ms=1000 * self._hold_s,
+                hold_ms=self._stored_hold_ms,
                 suspect_hold_ms=1000 * SUSPECT_HOLD_S,
                 keys=hashes,
                 budget_s=budget_s,
@@ -257,6 +257,11 @@ class Redriver:
     def _hold_s(self) -> float:
         return HOLD_S if self._timeout_s is None else 2 * self._timeout_s
 
+    @property
+    def _stored_hold_ms(self) -> float:
+        """With a handler timeout, any key may end the process, and the watchdog renews holds."""
+        return 1000 * (self._hold_s if self.turn is None else SUSPECT_HOLD_S)
+
     async def _handle_claim(self, run: Redrive, records: Sequence[Record]) -> _Results:
         """Handle different keys concurrently, and each key's records in order."""
         results: _Results = {}
@@ -285,8 +290,7 @@ class Redriver:
 
     async def _extend_holds(self, run: Redrive) -> None:
         """Keep the keys of a slow claim. Runs until it is cancelled."""
-        # A turn comes with a handler timeout, whose watchdog keeps holds even after a stop.
-        hold_ms = 1000 * self._hold_s if self.turn is None else run.claim_hold_ms
+        hold_ms = self._stored_hold_ms
         last_start_s = self._loop.time() + self._hold_s / 2
         while True:
             await asyncio.sleep(_EXTEND_S)
