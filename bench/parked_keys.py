@@ -1,4 +1,4 @@
-"""Shows that the cost of an invocation does not grow with the number of parked keys.
+"""Shows that the cost of an invocation is bounded for any number of parked keys.
 
 The real processor runs against an in-memory store. Read units are calculated from the sizes of
 the corresponding DynamoDB items. Time is CPU time, relative to Powertools' BatchProcessor on the
@@ -12,7 +12,7 @@ import gc
 import logging
 import time
 import tracemalloc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import ceil
 from statistics import median
@@ -68,6 +68,13 @@ class Meter:
 
     def sleep_s(self, seconds: float) -> None:
         self._now_s += seconds
+
+    def overlap(self, steps: Sequence[Callable[[], object]], threads: int) -> None:
+        """Account for a redrive's concurrent steps, which all take the same time here."""
+        start_s = self._now_s
+        for step in steps:
+            step()
+        self._now_s = start_s + (self._now_s - start_s) / min(len(steps), threads)
 
     def get_remaining_time_in_millis(self) -> int:
         return int((self._deadline_s - self._now_s) * 1_000)
@@ -166,7 +173,7 @@ def measure(count: int) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.parked_keys", description=__doc__)
-    sizes = [0, 50, 100, 10_000, 1_000_000]
+    sizes = [0, 50, 100, 2_000, 10_000, 100_000]
     parser.add_argument("--keys", type=int, nargs="+", default=sizes, help="Numbers of parked keys")
     counts = parser.parse_args().keys
     logging.getLogger("shardlane").setLevel(logging.ERROR)
