@@ -259,7 +259,7 @@ BUGS: tuple[Bug, ...] = (
 SEARCHED_FROM: Mapping[Bug, int] = {
     a_failure_that_stops_is_dropped: 16,
     a_retry_lets_its_key_go: 24,
-    an_aggregates_records_share_its_outer_key: 2,
+    an_aggregates_records_share_its_outer_key: 25,
     an_overrun_counts_as_handled: 35,
     goes_on_with_the_key_after_a_failure: 28,
     reports_every_failure: 15,

@@ -88,6 +88,8 @@ def _from_signal(error: SystemExit) -> bool:
 
 def is_async(handler: Handler) -> bool:
     """Whether ``handler`` is an async function, or an object whose ``__call__`` is one."""
+    if inspect.isfunction(handler):
+        return inspect.iscoroutinefunction(handler)
     return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(
         getattr(type(handler), "__call__", None)  # noqa: B004 - its kind, not whether it exists
     )

@@ -85,7 +85,7 @@ class Notebook:
 
     def load(self) -> dict[int, Memo]:
         """Return the memos of this batch by position."""
-        if not any(name.startswith(self._scope) for _, name, _ in self._listed):
+        if not self._listed or not any(name.startswith(self._scope) for _, name, _ in self._listed):
             return {}
         names = {self._name(number) for number in self._records.positions}
         oldest_ms, copies = self._clock.wall_ms() - MAX_AGE_MS, dict[str, list[NoteStore]]()
@@ -105,10 +105,12 @@ class Notebook:
         ids = map(self._id, range(len(self._records.keys)))
         return {at: self._saved[id_] for at, id_ in enumerate(ids) if id_ in self._saved}
 
+    @property
+    def has_note(self) -> bool:
+        return bool(self._stored)
+
     def save(self, memos: dict[int, Memo], figures: dict[str, float]) -> None:
         """Replace the note, or delete it if nothing is left to remember."""
-        if not (memos or self._stored):
-            return
         known = {self._id(position): memo for position, memo in memos.items()} | self._later
         kept = {id_: known[id_] for id_ in sorted(known, key=_order)[:MAX_MEMOS]}
         if kept and kept == self._saved:

@@ -172,6 +172,8 @@ class Recovery:
             self._notebook.delete_expired()
 
     def _save(self, memos: dict[int, Memo]) -> None:
+        if not (memos or self._notebook.has_note):
+            return
         invocation = self._batch.invocation
         figures = {
             "timeout_s": invocation.timeout_s if invocation.in_lambda else 0.0,

@@ -124,8 +124,8 @@ class Runner:
         if not batch.blocked:
             self._settle(batch, name, handler, context)
         # Only ``entrypoint`` can ensure that the records behind these are delivered again.
-        if source is not None and source.is_from_stream:
-            batch.shared.leave(records, batch.schedule.unsettled())
+        if (unsettled := batch.schedule.unsettled()) and source and source.is_from_stream:
+            batch.shared.leave(records, unsettled)
         return batch
 
     def _settle(self, batch: Batch, name: str, handler: Handler, context: Any) -> None:

@@ -313,7 +313,7 @@ class Batch:
             too_many_fail=self._too_many_fail,
             parked_keys=self.settlement.parked_count if knows_parked else None,
             oldest_parked_ms=self.oldest_parked_ms,
-            first_unsettled=self._lowest(unsettled),
+            first_unsettled=self._lowest(unsettled) if unsettled else None,
             recovered=len(recovered),
             recovered_reason=self.policies.reason(recovered[0]) if recovered else "",
             needs_successes=self.needs_successes,

@@ -80,7 +80,7 @@ class _Watchdog:
         self._changed = threading.Condition()
         self._watches: list[Watch] = []
         self._wake_s = math.inf
-        self._is_started = False
+        self._is_started = self._has_exit_timer = False
 
     def add(self, watch: Watch) -> None:
         with self._changed:
@@ -91,6 +91,7 @@ class _Watchdog:
                 # This timer also fires while native code holds the interpreter lock.
                 left_s = max(0.0, watch.end_s - time.monotonic()) + LAMBDA_KILL_S
                 faulthandler.dump_traceback_later(left_s, file=_STDERR, exit=True)
+                self._has_exit_timer = True
             self._watches.append(watch)
             if watch.due_s < self._wake_s:
                 self._wake_s = watch.due_s
@@ -99,7 +100,8 @@ class _Watchdog:
     def remove(self, watch: Watch) -> None:
         with self._changed:
             self._watches = [each for each in self._watches if each is not watch]
-            if not self._watches and _is_managed():
+            if not self._watches and self._has_exit_timer:
+                self._has_exit_timer = False
                 faulthandler.cancel_dump_traceback_later()
 
     def _run(self) -> None:
