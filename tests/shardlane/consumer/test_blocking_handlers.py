@@ -5,6 +5,8 @@ import threading
 import time
 from math import inf
 
+import pytest
+
 from shardlane.consumer import by_key, thread_limit, workers
 from shardlane.consumer.gate import gate_of_loop
 from tests.shardlane.consumer.realtime import Stream, running
@@ -63,6 +65,7 @@ def test_threads_start_no_call_until_a_late_loop_has_renewed_its_leases():
             await until(lambda: events)
             protecting = asyncio.create_task(gate.protect(StaleLease()))
             await asyncio.sleep(0)
+            await gate.pause()  # The next heartbeat reads the lease.
             block_loop(subscription, gate)
             await until(lambda: len(events) == 3)
             protecting.cancel()
@@ -86,7 +89,8 @@ def test_threads_are_limited_during_gil_contention_and_recover(monkeypatch):
             await until(lambda: len(calls) == 12)
             with monkeypatch.context() as contention:
                 contention.setattr(thread_limit, "gil_wait_s", lambda: 1)
-                contention.setattr(thread_limit.ThreadLimit, "on_punctual_loop", lambda self: None)
+                contention.setattr(thread_limit, "_IDLE_CPU_S", 0)
+                contention.setattr(thread_limit.ThreadLimit, "_grow", lambda self, **_: None)
                 await until(lambda: time.sleep(0.2) or gate._limit.max_calls == 4)
                 finish.release(8)
                 await until(lambda: subscription.stats().counters.handled == 8)
@@ -97,3 +101,30 @@ def test_threads_are_limited_during_gil_contention_and_recover(monkeypatch):
         return limited
 
     assert asyncio.run(main()) == 12
+
+
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_every_thread_starts_although_the_loop_is_always_late(monkeypatch, is_idle):
+    """This is the case on a throttled host, or in an application that blocks its own loop."""
+    monkeypatch.setattr(thread_limit, "_IDLE_CPU_S", inf if is_idle else 0)
+    stream, barrier, passed = Stream(), threading.Barrier(64 if is_idle else 18), []
+    for _ in range(barrier.parties):
+        stream.put(b"x")
+
+    def handle(record):
+        passed.append(barrier.wait())
+
+    async def main():
+        subscription, loop = stream.subscription(), asyncio.get_running_loop()
+        gate = gate_of_loop()
+        open_gate = gate._open
+
+        def open_and_block(until_s):
+            open_gate(until_s)
+            loop.call_soon(time.sleep, 0.16)
+
+        monkeypatch.setattr(gate, "_open", open_and_block)
+        async with running(subscription, subscription.run(handle, workers(64))) as until:
+            await until(lambda: len(passed) == barrier.parties)
+
+    asyncio.run(main())

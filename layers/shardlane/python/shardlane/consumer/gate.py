@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Coroutine, Generator
 from functools import partial
 from math import inf
@@ -81,12 +82,17 @@ class Gate:
     def wait(self) -> None:
         """Block a thread that has reached ``threads_until_s`` until the gate opens."""
         with self._opened:
-            while self.clock_s() >= self._late_s or self._limit.is_reached:
+            while self._is_closed_to_threads() or self._limit.is_reached:
                 self._opened.wait()
             self._limit.on_start()
             if self._limit.max_calls == inf:
                 self.threads_until_s = self._late_s
             self._opened.notify()  # One at a time, so that the gate can close behind a few.
+
+    def _is_closed_to_threads(self) -> bool:
+        """Threads that do not compute cannot delay the loop, so they wait only as tasks do."""
+        now_s = self.clock_s()
+        return now_s >= self._late_s and (now_s >= self.tasks_until_s or not self._limit.is_idle)
 
     def pause(self) -> asyncio.Future[None]:
         """Return a future that completes when the gate opens."""
@@ -134,7 +140,7 @@ class Gate:
         with self._opened:
             if not self._protected:
                 self._limit.max_calls = inf
-            self._late_s = until_s
+            self._late_s, self._limit.heartbeat_cpu_s = until_s, time.process_time()
             self.threads_until_s = until_s if self._limit.max_calls == inf else -inf
             self._opened.notify()
         paused, self._paused = self._paused, []

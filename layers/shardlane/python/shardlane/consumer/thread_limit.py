@@ -1,7 +1,7 @@
 """Limits the number of running handler threads while they compete for the GIL.
 
 Each thread that computes delays every step of a lease renewal, and adds no throughput. The limit is
-halved when the event loop has to wait for the GIL, and it grows again while the loop is on time.
+halved when the event loop has to wait for the GIL, and it grows again otherwise.
 Calls that compute after some I/O look harmless at first, so a large pool starts gradually.
 """
 
@@ -19,6 +19,9 @@ _MANY_STARTS = 100
 """With this many starts per heartbeat, the calls are too short to endanger a lease."""
 _MAX_GIL_WAIT_S = 0.025
 """Five of Python's switch intervals."""
+_IDLE_CPU_S = 0.02
+"""Less CPU time than this cannot have made a heartbeat late."""
+_MIN_CONTENDED_CPU_S = 0.002
 _UNUSED_GROWTH = 0.05
 """A limit that is not reached grows slowly, so that it still applies to the next burst."""
 
@@ -38,6 +41,12 @@ class ThreadLimit:
         self.starts = 0
         """How often a thread has passed the limit since the last heartbeat."""
         self._was_reduced = False
+        self.heartbeat_cpu_s = time.process_time()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the process has hardly computed since the last heartbeat."""
+        return time.process_time() - self.heartbeat_cpu_s < _IDLE_CPU_S
 
     @property
     def is_reached(self) -> bool:
@@ -51,13 +60,19 @@ class ThreadLimit:
 
     def on_late_loop(self) -> None:
         """A loop can be late for other reasons, so measure the wait for the GIL itself."""
-        if (running := self._running()) > _MIN_CALLS and gil_wait_s() > _MAX_GIL_WAIT_S:
+        if self.is_idle:
+            self.on_punctual_loop()
+        elif (running := self._running()) > _MIN_CALLS and gil_wait_s() > _MAX_GIL_WAIT_S:
             self.max_calls = max(_MIN_CALLS, min(self.max_calls, running) / 2)
-            self._was_reduced = True
-        self.starts = 0
+            self._was_reduced, self.starts = True, 0
+        else:
+            self._grow(is_probing=False)
 
     def on_punctual_loop(self) -> None:
-        if self.starts >= _MANY_STARTS or (self.is_reached and not self._was_reduced):
+        self._grow(is_probing=not self._was_reduced)
+
+    def _grow(self, *, is_probing: bool) -> None:
+        if self.starts >= _MANY_STARTS or (self.is_reached and is_probing):
             self.max_calls *= 2
         else:
             self.max_calls += 1 if self.is_reached else _UNUSED_GROWTH
@@ -70,6 +85,7 @@ class ThreadLimit:
 
 
 def gil_wait_s() -> float:
-    began_s = time.monotonic()
+    """Return 0 if no thread ran meanwhile, because the host then caused the wait."""
+    began_s, cpu_s = time.monotonic(), time.process_time()
     time.sleep(0.0005)  # Long enough for a waiting thread to take the GIL.
-    return time.monotonic() - began_s
+    return time.monotonic() - began_s if time.process_time() - cpu_s > _MIN_CONTENDED_CPU_S else 0.0
