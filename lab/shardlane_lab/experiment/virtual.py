@@ -15,14 +15,18 @@ from random import Random
 from typing import Any
 
 from shardlane import FailurePolicy, Record
+from shardlane.batch.budget import Budget
 from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
 from shardlane.batch.executors import run_on_loop
+from shardlane.batch.invocation import HandlerState, Invocation
 from shardlane.batch.state import Batch
 from shardlane.clock import deadline_of
 from shardlane.consumer import Source, Tuning
 from shardlane.consumer.config import Environment
+from shardlane.credit import Credit
 from shardlane.policy import Policies
+from shardlane.rules import DropLimit
 from shardlane.telemetry import BatchMetrics
 from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.functions import InProcessFunction
@@ -104,12 +108,15 @@ class OrderLatency:
         async def measure(record: Record) -> None:
             await self._receiver.handle(record, len(entries), wall_ms())
 
+        credit = Credit(self._clock.monotonic_s)
+        deadline = deadline_of(context, None, self._clock.monotonic_s())
+        shared = HandlerState(DropLimit(self._policies, credit))
         batch = Batch(
             EventRecords(entries),
             self._policies,
             None,
-            clock=self._clock,
-            deadline=deadline_of(context, None, self._clock.monotonic_s()),
+            budget=Budget(self._clock, deadline, Invocation(), shared, interrupts=True),
+            credit=credit,
             draw=self._random.random,
         )
         await run_on_loop(Dispatcher(batch), measure, self._workers)

@@ -437,7 +437,7 @@ def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("shardlane.batch.state.FAIR_SHARE", 0.0)
+    patch.setattr("shardlane.batch.budget.FAIR_SHARE", 0.0)
 
 
 def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:

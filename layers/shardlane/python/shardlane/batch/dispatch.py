@@ -146,15 +146,15 @@ class Dispatcher:
         """Start no further record, except for the delivery's first Kinesis record. An invocation
         that does not finish that one only uses up the mapping's retries."""
         batch = self.batch
-        if not self._has_begun and (batch.is_first or batch.has_time(now_s)):
+        if not self._has_begun and (batch.budget.is_first or batch.budget.has_time(now_s)):
             return
         if batch.bulk is not None and batch.bulk.has_failed:
             # The note keeps the progress of the search, so it need not risk a timeout.
-            continues = now_s + batch.longest_call_s < batch.deadline.leave_s
+            continues = now_s + batch.budget.longest_call_s < batch.deadline.leave_s
         else:
             needs_margin = bool(self._resumed and self._resumed.is_stalled and not batch.attempts)
-            continues = batch.fits(now_s) or needs_margin
-        continues = continues and batch.is_first and not batch.interrupts
+            continues = batch.budget.fits(now_s) or needs_margin
+        continues = continues and batch.budget.is_first and not batch.budget.interrupts
         batch.stop_for_time(batch.first_end if continues else 0)
 
     def _gather(self, first: int) -> list[int]:
@@ -210,7 +210,7 @@ class Dispatcher:
                 return  # it has already been reported as unsettled
             call = self._running.pop(position)
             group, ran_s = call.group, batch.clock.monotonic_s() - call.started_s
-            batch.note_duration(ran_s)
+            batch.budget.note_duration(ran_s)
             self._suspects.pop(position, None)
             if batch.bulk is not None and error is not None:
                 batch.bulk.has_failed = True

@@ -2,7 +2,7 @@
 
 All three do the same with a ``Dispatcher``: take a call, start it, run the handler and finish it.
 In Lambda they wait for every call. Elsewhere, no timeout ends the process, so they interrupt,
-cancel or abandon a call that overruns (``Batch.interrupts``).
+cancel or abandon a call that overruns (``Budget.interrupts``).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ async def _attempt_async(
 
 def _seconds_to_wait(batch: Batch) -> float | None:
     """Return how long running calls are waited for, or None if there is no limit."""
-    if not batch.interrupts or isinf(batch.deadline.leave_s):
+    if not batch.budget.interrupts or isinf(batch.deadline.leave_s):
         return None
     return max(0.0, batch.deadline.leave_s - batch.clock.monotonic_s())
 
@@ -114,7 +114,7 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
     batch = dispatcher.batch
     now_s, results = batch.clock.monotonic_s, batch.results
     created, from_event = batch.records.created, Record.from_event
-    started_s, longest_s, last_start_s = now_s(), -1.0, batch.last_start_s
+    started_s, longest_s, last_start_s = now_s(), -1.0, batch.budget.last_start_s
     for position, entry in enumerate(batch.records.entries):
         record = created[position] if position in created else from_event(entry)
         try:
@@ -144,8 +144,8 @@ def _run_to_first_failure(dispatcher: Dispatcher, call: Call, timer: Timer) -> b
             return False
         ended_s = now_s()
         if ended_s - started_s > longest_s:
-            batch.note_duration(longest_s := ended_s - started_s)
-            last_start_s = batch.last_start_s
+            batch.budget.note_duration(longest_s := ended_s - started_s)
+            last_start_s = batch.budget.last_start_s
         started_s = ended_s
     dispatcher.handled_first(len(results))
     return True
@@ -195,7 +195,7 @@ class _Threads:
             dispatcher.close()
             with batch.lock:
                 self._changed.notify_all()
-            if not batch.interrupts:
+            if not batch.budget.interrupts:
                 for thread in self._threads:
                     thread.join()
 
@@ -258,7 +258,7 @@ async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     done, late = await asyncio.wait(
         working,
         timeout=_seconds_to_wait(batch),
-        return_when=asyncio.FIRST_EXCEPTION if batch.interrupts else asyncio.ALL_COMPLETED,
+        return_when=asyncio.FIRST_EXCEPTION if batch.budget.interrupts else asyncio.ALL_COMPLETED,
     )
     dispatcher.close()
     for task in late:

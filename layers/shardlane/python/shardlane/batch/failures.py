@@ -76,7 +76,7 @@ class Failures:
                 bulk.outages.update(dict.fromkeys(group, (since_ms, before)))
                 bulk.begin_search(Search(bulk.suspects_in(group), error, splits=False))
             due_s = batch.clock.monotonic_s() + verdict.wait_ms / 1000
-            if verdict.action is Action.RETRY and batch.fits(due_s + ran_s):
+            if verdict.action is Action.RETRY and batch.budget.fits(due_s + ran_s):
                 batch.retry(group[0], due_s, ran_s)
             else:
                 batch.carry_out(group[0], verdict._replace(action=Action.STOP))
@@ -114,16 +114,18 @@ class Failures:
         batch = self.batch
         attempts = batch.count_attempt(position, error, ran_s)
         action = batch.policies.of(error).action
-        if action is Action.PARK and not (may_use_margin or batch.fits(batch.clock.monotonic_s())):
+        if action is Action.PARK and not (
+            may_use_margin or batch.budget.fits(batch.clock.monotonic_s())
+        ):
             return Verdict(Action.RETRY, "")  # Thousands of writes would use up the margin.
-        last = action is Action.PARK and attempts.spent_s + ran_s >= batch.fair_share_s
+        last = action is Action.PARK and attempts.spent_s + ran_s >= batch.budget.fair_share_s
         verdict = self.parking.judge(position, error, last=last)
         if verdict.action is not Action.RETRY:
             return verdict
         next_s = verdict.wait_ms / 1000 + ran_s
-        if batch.fits(batch.clock.monotonic_s() + next_s):
+        if batch.budget.fits(batch.clock.monotonic_s() + next_s):
             return verdict
-        if attempts.spent_s + attempts.waited_s + next_s >= batch.fair_share_s:
+        if attempts.spent_s + attempts.waited_s + next_s >= batch.budget.fair_share_s:
             return self.parking.judge(position, error, last=True)
         return verdict
 
@@ -134,7 +136,7 @@ class Failures:
         return (
             (refusal.needs_successes or batch.credit.is_short(outage=refusal.outage))
             and batch.errors.keys().isdisjoint(self.probes)
-            and batch.fits(batch.clock.monotonic_s() + 2 * ran_s)
+            and batch.budget.fits(batch.clock.monotonic_s() + 2 * ran_s)
             and (self.wants_probe or bool(self._untried()))
         )
 

@@ -7,9 +7,10 @@ policy. The timeout counts as an outage unless another record succeeded between 
 
 from typing import NamedTuple
 
+from shardlane.batch.budget import WHOLE_SHARE
 from shardlane.batch.failures import Failures
 from shardlane.batch.notes import Notebook
-from shardlane.batch.state import WHOLE_SHARE, RunningCall
+from shardlane.batch.state import RunningCall
 from shardlane.clock import epoch_ms
 from shardlane.credit import MAX_INTERVAL_S
 from shardlane.errors import HandlerTimeout
@@ -65,7 +66,9 @@ class Hangs:
         if batch.schedule.running > 1:
             return None
         if self._probe is None and not hang.probe_succeeded and self._needs_success(hang):
-            hung = [at for at, each in self.known.items() if each.had_s >= batch.fair_share_s]
+            hung = [
+                at for at, each in self.known.items() if each.had_s >= batch.budget.fair_share_s
+            ]
             self._probe = self._failures.take_probe(avoid=hung)
             if self._probe is None and hang.timeouts > 1 and batch.draw() < 0.5:
                 # Every other key has hung too. Either they or this record may have recovered.
@@ -119,8 +122,9 @@ class Hangs:
             return hang
         before = self.current(position)
         had_share = (
-            batch.deadline.end_s - batch.deadline.start_s >= batch.fair_share_s
-            and had_s >= WHOLE_SHARE * batch.fair_share_s  # An aggregate's other parts come first.
+            batch.deadline.end_s - batch.deadline.start_s >= batch.budget.fair_share_s
+            and had_s
+            >= WHOLE_SHARE * batch.budget.fair_share_s  # An aggregate's other parts come first.
         )
         # If the function never leaves the record more time, only a reversible policy applies.
         never_fits = before.has_waited and not batch.errors and self._action(hang) is Action.PARK
@@ -154,7 +158,7 @@ class Hangs:
         has_probed = self._probe is not None and hang.probe_succeeded
         if left_s >= whole_s or (hang.has_waited and not has_probed):
             return False
-        is_known_to_overrun = hang.had_s >= whole_s and left_s >= batch.fair_share_s
+        is_known_to_overrun = hang.had_s >= whole_s and left_s >= batch.budget.fair_share_s
         return not (is_known_to_overrun and self._action(hang) is Action.PARK)
 
     def _action(self, hang: Hang) -> Action:

@@ -80,7 +80,7 @@ class Parking:
     def _cleanup_until_s(self) -> float | None:
         """A call can end within the margin, after the store's usual deadline."""
         batch = self.batch
-        return None if batch.fits(batch.clock.monotonic_s()) else batch.store_end_s
+        return None if batch.budget.fits(batch.clock.monotonic_s()) else batch.budget.store_end_s
 
     def begin_attempt(self, position: int) -> Verdict | None:
         verdict = self.batch.settlement.begin_attempt(
@@ -92,7 +92,7 @@ class Parking:
 
     def judge(self, position: int, error: Exception, *, last: bool) -> Verdict:
         settlement, attempts = self.batch.settlement, self.batch.attempts[position]
-        is_late_attempt = last or not self.batch.fits(self.batch.clock.monotonic_s())
+        is_late_attempt = last or not self.batch.budget.fits(self.batch.clock.monotonic_s())
         if is_late_attempt and settlement.lot is not None:
             settlement.lot = settlement.lot.until(self.batch.deadline.answer_s)
         record, first = self.to_park(position), attempts.first_error
@@ -128,7 +128,7 @@ class Parking:
         if is_first and not batch.source.is_partly_processed:
             return 0.0
         left_s = batch.deadline.answer_s - batch.clock.monotonic_s()
-        if not batch.interrupts and batch.schedule.first_unsettled < position:
+        if not batch.budget.interrupts and batch.schedule.first_unsettled < position:
             # If that record hangs, several deliveries end before one reaches this key again.
             left_s += MAX_RECOVERY_TIMEOUTS * batch.invocation.timeout_s
         return DEFAULT_HOLD_MS if isinf(left_s) else max(1.0, left_s * 1000)

@@ -11,11 +11,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
+from shardlane.batch.budget import WHOLE_SHARE
 from shardlane.batch.bulk import Search
 from shardlane.batch.failures import Failures
 from shardlane.batch.hangs import Hang, Hangs
 from shardlane.batch.notes import Memo, Notebook
-from shardlane.batch.state import WHOLE_SHARE, RunningCall
+from shardlane.batch.state import RunningCall
 from shardlane.clock import epoch_ms
 from shardlane.errors import HandlerTimeout
 from shardlane.policy import Action, Drop, Verdict
@@ -52,7 +53,7 @@ class Recovery:
     def _end_before(self, position: int) -> None:
         """Start no record from this position on, except for the delivery's first Kinesis record."""
         batch, self.is_resumed = self._batch, True
-        self._end = min(self._end, max(position, batch.first_end if batch.is_first else 0))
+        self._end = min(self._end, max(position, batch.first_end if batch.budget.is_first else 0))
 
     # --- the previous delivery ------------------------------------------------------------------
 
@@ -69,7 +70,7 @@ class Recovery:
                 batch.earlier_attempts[position] = int(memo["attempts"][0]), memo["attempts"][1]
             if "dropped" in memo and memo["checksum"] == self._notebook.checksum(position):
                 batch.drop_again(position, Drop(memo["dropped"] or "Drop"))
-            if "unfinished" in memo and not (batch.interrupts and is_first):
+            if "unfinished" in memo and not (batch.budget.interrupts and is_first):
                 # A timeout acknowledges nothing, so this delivery responds before it risks one.
                 self._end_before(batch.start_of(position))
         if batch.bulk is not None:
@@ -96,7 +97,7 @@ class Recovery:
         if "outage_ms" in memo:
             bulk.outages |= dict.fromkeys(suspects, (memo["outage_ms"], batch.credit.successes))
         if memo["splitting"]:
-            parts = int(min(MAX_PARTS, max(2, batch.fair_share_s / max(call_s, 1e-6))))
+            parts = int(min(MAX_PARTS, max(2, batch.budget.fair_share_s / max(call_s, 1e-6))))
             in_first = sum(each < batch.first_end for each in suspects)
             count = in_first if in_first > 1 else len(suspects)
             bulk.divide(range(suspects[0]), suspects[:count], (count + parts - 1) // parts)
@@ -128,7 +129,7 @@ class Recovery:
         """Apply the policy to an interrupted call, unless a further delivery has to decide."""
         batch, position = self._batch, call.group[0]
         ran_s, earlier = batch.clock.monotonic_s() - call.started_s, batch.attempts.get(position)
-        had_share = ran_s + (earlier.spent_s if earlier else 0.0) >= batch.fair_share_s
+        had_share = ran_s + (earlier.spent_s if earlier else 0.0) >= batch.budget.fair_share_s
         had_all = batch.deadline.end_s - call.started_s >= WHOLE_SHARE * batch.invocation.timeout_s
         may_drop = had_all and not batch.invocation.in_lambda
         action = batch.policies.of(error).action
@@ -166,7 +167,7 @@ class Recovery:
             with batch.lock:
                 if (first := batch.schedule.first_unsettled) < len(batch.results):
                     memos = self._next_memos(self._overruns, batch.start_of(first))
-                    if batch.is_out_of_time and not batch.interrupts:
+                    if batch.budget.is_out_of_time and not batch.budget.interrupts:
                         batch.invocation.defer(batch.records.sequence_numbers[first])
             self._save(memos)
             self._notebook.delete_expired()
@@ -177,7 +178,8 @@ class Recovery:
         invocation = self._batch.invocation
         figures = {
             "timeout_s": invocation.timeout_s if invocation.in_lambda else 0.0,
-            "call_s": self._batch.longest_call_s or self._notebook.figures.get("call_s", 0.0),
+            "call_s": self._batch.budget.longest_call_s
+            or self._notebook.figures.get("call_s", 0.0),
             "credit": self._batch.credit.balance,
         }
         self._notebook.save(memos, figures)
@@ -201,7 +203,7 @@ class Recovery:
                     {"dropped": reason, "checksum": self._notebook.checksum(position)}
                 )
         is_stopped = any(each < batch.first_end for each in batch.stopped)
-        if unsettled < batch.first_end and batch.is_first and not is_stopped:
+        if unsettled < batch.first_end and batch.budget.is_first and not is_stopped:
             memos[unsettled]["stalled"] = True
             for position, (count, used_s) in batch.pending_attempts().items():
                 memos[position]["attempts"] = [count, used_s]
@@ -226,7 +228,7 @@ class Recovery:
             return
         search = bulk.open_search(batch.schedule.is_settled)
         for call in sorted(running, key=lambda call: -call.group[0]):
-            had_share = batch.deadline.end_s - call.started_s >= batch.fair_share_s
+            had_share = batch.deadline.end_s - call.started_s >= batch.budget.fair_share_s
             if call.group[0] not in self._failures.probes and (had_share or call.group[0] == 0):
                 search = Search(bulk.suspects_in(call.group), None, splits=True)
         if search is None:

@@ -39,7 +39,7 @@ class RedriveBatch(Batch):
             }
 
     def may_start(self, now_s: float) -> bool:
-        return self.has_time(now_s) and self._run_may_start()
+        return self.budget.has_time(now_s) and self._run_may_start()
 
     def stop_for_time(self, position: int) -> None:
         self.schedule.stop()  # The parts of an aggregate are parked and deleted separately.

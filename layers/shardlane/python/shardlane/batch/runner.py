@@ -13,6 +13,7 @@ from math import inf, isfinite
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch import order_keys
+from shardlane.batch.budget import Budget
 from shardlane.batch.bulk import BulkCalls
 from shardlane.batch.dispatch import Dispatcher
 from shardlane.batch.event import EventRecords
@@ -104,9 +105,11 @@ class Runner:
     ) -> Batch:
         """Process records from the stream."""
         name = _name_of(handler)
-        settings = self._batch_settings(name, context, source)
+        budget = self._budget(name, context)
         records = EventRecords(entries)
-        lot = self._open_lot(settings["deadline"]) if records.keys else None
+        if not self.needs_whole_batch:
+            budget.locate(records.sequence_numbers)
+        lot = self._open_lot(budget.deadline) if records.keys else None
         batch = Batch(
             records,
             self.policies,
@@ -114,18 +117,21 @@ class Runner:
             credit=self._credit,
             is_indivisible=self.needs_whole_batch,
             measures_latency=self.latency_metric,
-            **settings,
+            budget=budget,
+            draw=self.draw,
+            bulk=self._bulk(),
+            source=source,
         )
         if not records.keys:
             return batch
         order_keys.assign_keys(batch, self.key, self.model)
-        if batch.shared.unsettled:
-            batch.schedule.block(batch.shared.blocked_keys(records))
+        if budget.shared.unsettled:
+            batch.schedule.block(budget.shared.blocked_keys(records))
         if not batch.blocked:
             self._settle(batch, name, handler, context)
         # Only ``entrypoint`` can ensure that the records behind these are delivered again.
         if (unsettled := batch.schedule.unsettled()) and source and source.is_from_stream:
-            batch.shared.leave(records, unsettled)
+            budget.shared.leave(records, unsettled)
         return batch
 
     def _settle(self, batch: Batch, name: str, handler: Handler, context: Any) -> None:
@@ -157,8 +163,18 @@ class Runner:
         from shardlane.batch.redrive_batch import RedriveBatch, RedriveDispatcher, RedriveFailures
 
         records = EventRecords.of(claimed)
-        settings = self._batch_settings(_name_of(handler), context, source)
-        batch = RedriveBatch(records, self.policies, may_start, redrive_event=source, **settings)
+        budget = self._budget(_name_of(handler), context)
+        budget.locate(records.sequence_numbers, redrive_event=source)
+        batch = RedriveBatch(
+            records,
+            self.policies,
+            may_start,
+            budget=budget,
+            credit=Credit(self.clock.monotonic_s),
+            draw=self.draw,
+            bulk=self._bulk(),
+            source=source,
+        )
         if self.key is not None:
             order_keys.check_redriven(batch, self.key, self.model, self._open_lot(batch.deadline))
         dispatcher = RedriveDispatcher(batch, RedriveFailures(batch, self._redrive_suspects))
@@ -166,9 +182,7 @@ class Runner:
             self._call_handlers(dispatcher, handler, context)
         return batch
 
-    def _batch_settings(
-        self, name: str, context: Any, source: SourceEvent | None
-    ) -> dict[str, Any]:
+    def _budget(self, name: str, context: Any) -> Budget:
         invocation = invocation_of(context)
         if (shared := invocation.handlers.get((self._credit, name))) is None:
             shared = HandlerState(DropLimit(self.policies, self._credit))
@@ -183,19 +197,13 @@ class Runner:
             invocation.watch_function(
                 partial(self.watch, deadline.end_s - deadline.start_s, report, uses_signal=False)
             )
-        return {
-            "clock": self.clock,
-            "deadline": deadline,
-            "draw": self.draw,
-            "bulk": self.bulk_size and BulkCalls(self.bulk_size, unique_keys=self.unique_keys),
-            "source": source,
-            "invocation": invocation,
-            "shared": shared,
-            "interrupts": interrupts,
-        }
+        return Budget(self.clock, deadline, invocation, shared, interrupts=interrupts)
+
+    def _bulk(self) -> BulkCalls | None:
+        return BulkCalls(self.bulk_size, unique_keys=self.unique_keys) if self.bulk_size else None
 
     def _watching(self, batch: Batch, report: Callable[[], None]) -> AbstractContextManager[None]:
-        if batch.interrupts:
+        if batch.budget.interrupts:
             return nullcontext()
         return self.watch(batch.deadline.end_s - self.clock.monotonic_s(), report)
 
@@ -203,7 +211,7 @@ class Runner:
         invocation, lot = batch.invocation, batch.settlement.lot
         stores = [self.environment_notes if invocation.in_lambda else self._process_notes]
         if lot is not None and isfinite(batch.deadline.end_s):
-            stores.append(TableNotes(lot, batch.settlement.notes, lambda: batch.store_end_s))
+            stores.append(TableNotes(lot, batch.settlement.notes, lambda: batch.budget.store_end_s))
         return Notebook(
             batch.records,
             (owner, self.policies.summary),

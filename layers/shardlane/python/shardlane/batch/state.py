@@ -7,17 +7,16 @@ from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from shardlane.batch.budget import Budget
 from shardlane.batch.bulk import BulkCalls
 from shardlane.batch.event import EventRecords
-from shardlane.batch.invocation import HandlerState, Invocation, stream_order
+from shardlane.batch.invocation import stream_order
 from shardlane.batch.schedule import Schedule
 from shardlane.batch.source_event import SourceEvent
-from shardlane.clock import Clock, Deadline
 from shardlane.credit import Credit
 from shardlane.errors import HandlerTimeout
 from shardlane.outcome import BatchOutcome, Failure
 from shardlane.policy import Action, Drop, Policies, Verdict
-from shardlane.rules import DropLimit
 from shardlane.settlement import Settlement
 
 if TYPE_CHECKING:
@@ -26,12 +25,6 @@ if TYPE_CHECKING:
 MAX_FAILURES_SHOWN = 5
 """A batch can hold 10,000 records that fail for the same reason."""
 RELEASE_TIMEOUT_S = 10.0
-FAIR_SHARE = 0.5
-"""A record is blamed for running out of time only if it used this share of the timeout itself."""
-WHOLE_SHARE = 0.9
-"""A call that starts with this share of the timeout left has the whole invocation."""
-CALL_VARIATION = 1.25
-"""The next call is assumed to take this many times as long as the longest one so far."""
 
 
 class RunningCall:
@@ -74,43 +67,31 @@ class Batch:
         policies: Policies,
         lot: OpenLot | None,
         *,
-        clock: Clock,
-        deadline: Deadline,
+        budget: Budget,
         draw: Callable[[], float],
-        credit: Credit | None = None,
+        credit: Credit,
         bulk: BulkCalls | None = None,
         source: SourceEvent | None = None,
         measures_latency: bool = False,
-        invocation: Invocation | None = None,
-        shared: HandlerState | None = None,
-        interrupts: bool = True,
         is_indivisible: bool = False,
-        redrive_event: SourceEvent | None = None,
     ) -> None:
         self.records = records
         self.schedule = Schedule(records.keys)
         self.policies = policies
-        self.credit = credit or Credit(clock.monotonic_s)
-        self.shared = shared or HandlerState(DropLimit(policies, self.credit))
-        drops = self.shared.drops
-        self.settlement = Settlement(policies, lot, draw=draw, credit=self.credit, drops=drops)
-        self.clock = clock
-        self.deadline = deadline
+        self.budget = budget
+        self.clock, self.deadline, self.invocation = (
+            budget.clock,
+            budget.deadline,
+            budget.invocation,
+        )
+        self.credit = credit
+        drops = budget.shared.drops
+        self.settlement = Settlement(policies, lot, draw=draw, credit=credit, drops=drops)
         self.draw = draw
         self.bulk = bulk
         self.source = source
-        self.invocation = invocation or Invocation()
         self._is_indivisible = is_indivisible
-        self.interrupts = interrupts
-        """Whether a call is interrupted at the deadline. Otherwise it ends with the process."""
-        self.is_first = (
-            interrupts
-            or is_indivisible
-            or not records.keys
-            or self.invocation.begins_with(records.sequence_numbers[0], redrive_event)
-        )
-        """Whether the batch has the invocation's first record, which starts however late it is."""
-        self.is_out_of_time = self.has_succeeded = False
+        self.has_succeeded = False
         self.counts_attempts = False
         """Whether each call is counted in the parking lot, to detect a record that crashes."""
         self.latencies_ms: dict[int, float] | None = {} if measures_latency else None
@@ -175,49 +156,13 @@ class Batch:
             return 0
         return self.records.positions[self.records.sequence_numbers[position]][0]
 
-    # --- time -----------------------------------------------------------------------------------
-
-    @property
-    def fair_share_s(self) -> float:
-        return FAIR_SHARE * self.invocation.timeout_s
-
-    @property
-    def longest_call_s(self) -> float:
-        """The longest call of this handler. Until it has made one, that of the other handlers."""
-        if self.shared.longest_call_s is not None:
-            return self.shared.longest_call_s
-        return 0.0 if self.is_first else self.invocation.longest_call_s
-
-    @property
-    def last_start_s(self) -> float:
-        """When a call like the previous ones would no longer end before the margin."""
-        expected_s = 0.0 if self.interrupts else CALL_VARIATION * self.longest_call_s
-        return self.deadline.stop_s - expected_s
-
-    @property
-    def store_end_s(self) -> float:
-        """The deadline for bookkeeping in the store. It always leaves time for the response."""
-        deadline, now_s = self.deadline, self.clock.monotonic_s()
-        return deadline.answer_s if now_s < deadline.answer_s else (now_s + deadline.end_s) / 2
-
-    def note_duration(self, ran_s: float) -> None:
-        if ran_s >= (self.shared.longest_call_s or 0.0):
-            self.shared.longest_call_s = ran_s
-            self.invocation.longest_call_s = max(self.invocation.longest_call_s, ran_s)
-
-    def fits(self, end_s: float) -> bool:
-        return end_s < self.deadline.stop_s
-
-    def has_time(self, now_s: float) -> bool:
-        return now_s < self.last_start_s
-
     def may_start(self, now_s: float) -> bool:
-        return self.has_time(now_s)
+        return self.budget.has_time(now_s)
 
     def stop_for_time(self, position: int) -> None:
         """Leave the records from this position to the next delivery."""
         self.schedule.stop(position)
-        self.is_out_of_time = True
+        self.budget.is_out_of_time = True
 
     # --- failures; except for ``count_attempt``, the caller holds the lock ----------------------
 
@@ -247,7 +192,7 @@ class Batch:
         """Schedule another attempt, or leave it to the next delivery if it would not fit."""
         self._retries += 1
         self.attempts[position].waited_s += max(0.0, due_s - self.clock.monotonic_s())
-        if self.fits(due_s + ran_s):
+        if self.budget.fits(due_s + ran_s):
             self.schedule.retry_at(position, due_s)
         else:
             self.schedule.fail(position)
