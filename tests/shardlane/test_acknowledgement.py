@@ -49,9 +49,7 @@ def test_acknowledging_a_batch_that_ran_out_of_time_fails_the_invocation():
         respond(OK, app.processor, [1] * 40, lambda record: app.clock.sleep_s(1))
 
 
-def test_a_function_with_its_own_response_gets_the_whole_timeout_for_a_retry(
-    monkeypatch, tmp_path
-):
+def test_a_function_with_its_own_response_gets_the_whole_timeout_for_a_retry(monkeypatch, tmp_path):
     monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "127.0.0.1:9")
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     app = Deployment()
@@ -248,3 +246,17 @@ def test_a_retry_that_succeeds_is_logged_and_counted(caplog):
     respond(OK, app.processor, [1, 1], lambda record: 1 / divisors.pop())
     assert "1 of 2 records succeeded on a retry; the first error: ZeroDivisionError" in caplog.text
     assert '"RecoveredRecords":1' in lines[0]
+
+
+def test_a_cached_copy_of_a_rejected_response_is_rejected_too():
+    processor, cache = KeyedBatchProcessor(), {}
+
+    @processor.entrypoint
+    def function(event, context):
+        if str(event) not in cache:
+            process_partial_response(event, invert, processor, context)
+        return cache.setdefault(str(event), OK)
+
+    for message in ("not processed", "without calling the processor"):
+        with pytest.raises(ShardlaneError, match=message):
+            function(event_from([("a", 0), ("b", 1)]), Context())

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from shardlane.batch.event import is_redrive
 from shardlane.batch.source_event import SourceEvent
 from shardlane.calls import is_async
-from shardlane.errors import SettingsError
+from shardlane.errors import SettingsError, ShardlaneError
 from shardlane.validation import check_callable, invalid
 
 if TYPE_CHECKING:
@@ -28,6 +28,10 @@ _LOT_ATTRIBUTE = "_shardlane_lot"
 _ONE_LOT = (
     "parking lot %r is never redriven, because the entrypoint of lot %r receives every redrive "
     "request; use one parking lot for the whole function, or one function for each lot"
+)
+_CACHED_RESPONSE = (
+    "the function repeated a rejected response without calling the processor; apply idempotency "
+    "to the record handler instead of the whole function, and return the processor's response"
 )
 
 
@@ -73,6 +77,8 @@ class Entrypoint:
         self._logger = logger
         self._lot = runner.policies.lot
         self._has_warned = False
+        self._rejected: tuple[Any, Any] | None = None
+        """The last event whose response would have lost records, with that response."""
 
     def wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         if is_async(check_callable("entrypoint", function)):
@@ -128,6 +134,8 @@ class Entrypoint:
         """Call the function with Lambda's event, and act on what its response acknowledges."""
         call, started_s = FunctionCall(self, event, context), self._runner.clock.monotonic_s()
         response = call.run(function)
+        if not call.processed and self._rejected == (event, response):
+            raise ShardlaneError(_CACHED_RESPONSE)
         batches = [each.batch for each in call.processed if each.batch is not None]
         is_reported = isinstance(response, dict) and response.get("batchItemFailures")
         if is_reported or not all(each.is_settled for each in call.processed):
@@ -137,7 +145,11 @@ class Entrypoint:
             if call.source.is_from_stream:
                 # Stopping early cannot help a function that is unable to report where it stopped.
                 self._runner.needs_whole_batch = not is_reported
-                acknowledgement.check(self._logger)
+                try:
+                    acknowledgement.check(self._logger)
+                except ShardlaneError:
+                    self._rejected = event, response
+                    raise
             repeated = acknowledgement.repeated_keys()
             for batch in batches:
                 batch.release_holds(keep=repeated)
