@@ -6,6 +6,7 @@ strict: true
 use_directory_urls: false
 hooks: [tools/docs_pages.py]
 validation: {omitted_files: warn, anchors: warn, unrecognized_links: warn}
+extra_css: [tables.css]
 theme:
   name: material
   font: false

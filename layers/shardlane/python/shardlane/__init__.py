@@ -1,6 +1,6 @@
 """Process Amazon Kinesis Data Streams by partition key.
 
-The public names are those in ``__all__``; other names may change.
+The API reference lists the public names.
 """
 
 from __future__ import annotations
