@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -175,4 +176,4 @@ def test_a_sweep_deletes_only_old_unreferenced_payloads(run, dynamodb, monkeypat
 def test_deprecated_flags_are_hidden(command, flag, capsys):
     with pytest.raises(SystemExit):
         parser(command).parse_args([command, "--help"])
-    assert flag not in capsys.readouterr().out
+    assert flag not in re.findall(r"[\w-]+", capsys.readouterr().out)

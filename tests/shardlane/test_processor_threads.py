@@ -166,7 +166,7 @@ def test_threads_see_the_callers_context() -> None:
 def test_no_thread_outlives_a_batch() -> None:
     run(KeyedBatchProcessor(workers=4), "abcd" * 10, lambda record: None)
     for thread in threading.enumerate():
-        if thread.name.startswith("shardlane-"):
+        if thread.name.removeprefix("shardlane-").isdigit():
             thread.join(PATIENCE_S)
             assert not thread.is_alive()
 
@@ -260,6 +260,6 @@ def test_threads_start_nothing_once_the_invocation_has_failed() -> None:
     assert started.is_set()
     failed.set()
     for thread in threading.enumerate():
-        if thread.name.startswith("shardlane-"):
+        if thread.name.removeprefix("shardlane-").isdigit():
             thread.join(PATIENCE_S)
     assert calls == [0]

@@ -16,6 +16,9 @@ from tests.stacks.deployment import conflicts, lost, replaced
 from tests.support.releases import RELEASES, checkout
 
 WORKER = {"image": "public.ecr.aws/orders/worker:1", "source": "efo"}
+SINGLE_STACK = OTHERWISE | {
+    "worker": {name: value for name, value in OTHERWISE["worker"].items() if name != "status_port"}
+}
 STAGES = {
     "1cff22f": {
         "payload_bucket": True,
@@ -28,8 +31,8 @@ STAGES = {
         "worker": WORKER,
         "tags": {"team": "orders"},
     },
-    "1c19683": OTHERWISE,
-    "7946ff8": OTHERWISE,
+    "1c19683": SINGLE_STACK,
+    "7946ff8": SINGLE_STACK,
 }
 VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
 """Any change to these creates a new version."""

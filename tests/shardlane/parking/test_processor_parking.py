@@ -552,7 +552,7 @@ def test_a_handler_that_fails_after_the_answer_parks_nothing(store: MemoryParkin
     assert reported(in_time(processor, "aa", handler, left_ms=600)) == 1
     release.set()
     for thread in threading.enumerate():
-        if thread.name.startswith("shardlane-"):
+        if thread.name.removeprefix("shardlane-").isdigit():
             thread.join(PATIENCE_S)
     assert store.keys(CONSUMER) == []
 

@@ -79,11 +79,9 @@ class Batch:
         self.schedule = Schedule(records.keys)
         self.policies = policies
         self.budget = budget
-        self.clock, self.deadline, self.invocation = (
-            budget.clock,
-            budget.deadline,
-            budget.invocation,
-        )
+        self.clock = budget.clock
+        self.deadline = budget.deadline
+        self.invocation = budget.invocation
         self.credit = credit
         drops = budget.shared.drops
         self.settlement = Settlement(policies, lot, draw=draw, credit=credit, drops=drops)
