@@ -101,7 +101,9 @@ class Selection:
         """Returns the options that repeat this selection."""
         lists = {"key": self.names, "key_hash": self._prefixes, "reason": self._reasons}
         options = [{name: each} for name, values in lists.items() for each in sorted(values)]
-        return [word for each in (*options, self._ages) for word in option_words(**each)]
+        return [word for each in options for word in option_words(**each)] + option_words(
+            **self._ages
+        )
 
     def fingerprint(self) -> str:
         return hashlib.sha256(json.dumps(self.words()).encode()).hexdigest()[:16]

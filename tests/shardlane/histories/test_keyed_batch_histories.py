@@ -44,6 +44,10 @@ def test_the_shard_advances_within_ten_retries_despite_slow_calls_and_defects(se
     assert played.breaches == (), str(demanding(seed))
 
 
+def test_a_probe_that_does_not_fit_does_not_keep_a_suspect_from_running():
+    assert play(demanding(5392)).breaches == ()
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_on_real_threads_they_do_too(seed: int) -> None:
     history = drawn(seed)

@@ -9,7 +9,7 @@ from typing import Any
 from botocore.exceptions import HTTPClientError
 
 
-class TruncatedResponse(HTTPClientError):
+class TruncatedResponse(HTTPClientError):  # type: ignore[misc]
     """The connection ended early. As after a timeout, the request may have taken effect."""
 
     fmt = "the response was truncated: {error}"

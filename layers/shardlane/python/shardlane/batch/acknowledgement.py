@@ -57,11 +57,11 @@ class Acknowledgement:
         the processor may have reported the same sequence number.
         """
         return {
-            records.keys[position]
+            each.batch.records.keys[position]
             for each in self._processed
-            if (records := each.batch and each.batch.records) is not None
+            if each.batch is not None
             for position in each.handled_positions()
-            if int(records.sequence_numbers[position]) >= self._first_repeated
+            if int(each.batch.records.sequence_numbers[position]) >= self._first_repeated
         }
 
     def _lost(

@@ -65,7 +65,9 @@ class Hangs:
             return position
         if batch.schedule.running > 1:
             return None
-        if self._probe is None and not hang.probe_succeeded and self._needs_success(hang):
+        # A probe that does not fit would cause the next timeout, and the suspect would never run.
+        can_probe = self._probe is None and batch.budget.has_time(batch.clock.monotonic_s())
+        if can_probe and not hang.probe_succeeded and self._needs_success(hang):
             hung = [
                 at for at, each in self.known.items() if each.had_s >= batch.budget.fair_share_s
             ]

@@ -84,4 +84,7 @@ def _error_of(headers: dict[str, Any], payload: bytearray) -> Exception:
         message = details.get("message") or details.get("Message", "")
     except (ValueError, AttributeError):
         message = headers.get(":error-message", "")
-    return ClientError({"Error": {"Code": code, "Message": message}}, "SubscribeToShard")
+    error: Exception = ClientError(
+        {"Error": {"Code": code, "Message": message}}, "SubscribeToShard"
+    )
+    return error

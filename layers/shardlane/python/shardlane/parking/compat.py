@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -45,7 +45,7 @@ class ExternalRedrive(Redrive):
             else:
                 self._failure = self.policies.reason(error)
 
-    def close(self) -> dict[str, Any]:
+    def close(self, keep: Collection[str] = ()) -> dict[str, Any]:
         failed = {"itemIdentifier": self.entry["kinesis"]["sequenceNumber"]}
         return {
             "batchItemFailures": [] if self._failure is None else [failed],

@@ -113,9 +113,9 @@ def _guard_body(request: Any, event_name: str, **_: Any) -> None:
 def _withhold_abandoned_requests(client: Any) -> None:
     """Check again after the steps in which a request can wait: for credentials, for a retry and
     for a connection. Other users of the client are not affected."""
-    if hasattr(meta := getattr(client, "meta", None), "events"):
-        meta.events.register_last("before-send.dynamodb", _check_request, "shardlane-check")
-        meta.events.register_last("before-send", _guard_body, "shardlane-body")
+    if hasattr(getattr(client, "meta", None), "events"):
+        client.meta.events.register_last("before-send.dynamodb", _check_request, "shardlane-check")
+        client.meta.events.register_last("before-send", _guard_body, "shardlane-body")
 
 
 class Table:
