@@ -72,6 +72,11 @@ class AlarmProps:
         return self.retention_hours * 3_600_000 // 2
 
 
+def prefix_of(stack: Stack, props: AlarmProps) -> str:
+    """Returns the start of the names of the stack's alarms."""
+    return f"{stack.stack_name}-" if props.name_prefix is None else props.name_prefix
+
+
 class _AlarmNames(Construct):
     """The alarm names of one stack. CloudFormation cannot create two alarms with one name."""
 
@@ -126,10 +131,7 @@ class AlarmGroup(Construct):
 
         Most metrics have data only while records arrive, so by default missing data is healthy.
         """
-        prefix = self._props.name_prefix
-        if prefix is None:
-            prefix = f"{Stack.of(self).stack_name}-"
-        name = f"{prefix}{self._subject}-{what}"
+        name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{what}"
         self._names.claim(name, self)
         alarm = self.by_name[what] = cloudwatch.Alarm(
             self,

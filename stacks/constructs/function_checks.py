@@ -66,7 +66,7 @@ def warnings_about(function: lambda_.IFunction, props: MappingProps) -> Iterator
             "reserved_concurrent_executions is 1, so batches and scheduled redrives throttle "
             "each other. Use at least 2.",
         )
-    if _unqualified(function).is_bound_to_vpc:
+    if unqualified(function).is_bound_to_vpc:
         yield (
             "shardlane:vpc",
             "The function is in a VPC. It reads the parking table under every policy, so it "
@@ -75,9 +75,11 @@ def warnings_about(function: lambda_.IFunction, props: MappingProps) -> Iterator
         )
 
 
-def _unqualified(function: lambda_.IFunction) -> lambda_.IFunction:
-    return getattr(function, "lambda_", function)
+def unqualified(function: lambda_.IFunction) -> lambda_.IFunction:
+    """Returns the function to which an alias or version belongs, or the function itself."""
+    version = getattr(function, "version", None)  # An imported alias has only its version.
+    return getattr(function, "lambda_", getattr(version, "lambda_", function))
 
 
 def _setting(function: lambda_.IFunction, name: str) -> Any:
-    return getattr(_unqualified(function).node.default_child, name, None)
+    return getattr(unqualified(function).node.default_child, name, None)

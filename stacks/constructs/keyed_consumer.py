@@ -102,7 +102,8 @@ class KeyedConsumer(Construct):
         self._shared = SharedFunction.of(function)
         self.name = self.part.consumer
         self.alarms = self._create_alarms(alarms) if alarms else None
-        self._shared.members.append(Member(self, self.part, self.props, alarms))
+        is_own = isinstance(function, lambda_.Function)
+        self._shared.members.append(Member(self, self.part, self.props, alarms, is_own))
         if isinstance(function, lambda_.Function):
             for name, value in self.environment.items():
                 function.add_environment(name, value)
@@ -208,7 +209,7 @@ class KeyedConsumer(Construct):
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
         """A further stream gets its own alarm names, and does not repeat identical alarms."""
-        earlier = self._shared.alarms_named_like(self.part, props)
+        earlier = self._shared.alarms_named_like(Stack.of(self), self.part, props)
         if earlier:
             self.name += "-" + re.sub(r"[^A-Za-z0-9_-]", "_", self.node.id)
         return ConsumerAlarms(

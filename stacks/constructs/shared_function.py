@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from typing import cast
 
 import jsii
-from aws_cdk import Annotations, AspectPriority, Aspects, IAspect
+from aws_cdk import Annotations, AspectPriority, Aspects, IAspect, Stack
 from aws_cdk import aws_lambda as lambda_
 from constructs import Construct, IConstruct
 
-from .alarms import AlarmProps
+from .alarms import AlarmProps, prefix_of
+from .function_checks import unqualified
 from .mapping_props import MappingProps
 from .parking_lot import LotPart
 
@@ -23,10 +24,12 @@ class Member:
     part: LotPart
     props: MappingProps
     alarms: AlarmProps | None
+    sets_variables: bool
+    """False for an alias, a version or an imported function, whose variables the app sets."""
 
 
 class SharedFunction(Construct):
-    """The consumers of one function, in order. The last member's variables apply."""
+    """The consumers of one function and of its aliases and versions, in order."""
 
     def __init__(self, scope: Construct, construct_id: str) -> None:
         super().__init__(scope, construct_id)
@@ -35,7 +38,8 @@ class SharedFunction(Construct):
 
     @classmethod
     def of(cls, function: lambda_.IFunction) -> SharedFunction:
-        # In Python, an imported alias cannot be the scope of a construct.
+        function = unqualified(function)
+        # In Python, an imported function cannot be the scope of a construct.
         stack, name = function.stack, f"ShardlaneConsumers{function.node.addr}"
         return cast(SharedFunction, stack.node.try_find_child(name) or cls(stack, name))
 
@@ -44,12 +48,16 @@ class SharedFunction(Construct):
         """A redrive can deliver records of any of the streams, so the smallest size applies."""
         return min(each.props.batch_size for each in self.members)
 
-    def alarms_named_like(self, part: LotPart, alarms: AlarmProps) -> list[AlarmProps]:
+    def alarms_named_like(
+        self, stack: Stack, part: LotPart, alarms: AlarmProps
+    ) -> list[AlarmProps]:
         """Returns the alarm settings of the members with the same lot and alarm names."""
         return [
             each.alarms
             for each in self.members
-            if each.part == part and each.alarms and each.alarms.name_prefix == alarms.name_prefix
+            if each.part == part
+            and each.alarms
+            and prefix_of(Stack.of(each.construct), each.alarms) == prefix_of(stack, alarms)
         ]
 
 
@@ -61,8 +69,10 @@ class _OverrideWarnings:
         self._members = members
 
     def visit(self, node: IConstruct) -> None:
+        last_applies = all(each.sets_variables for each in self._members)
+        warn = _warn_if_overridden if last_applies else _warn_if_different
         for member in self._members[:-1]:
-            _warn_if_overridden(member, self._members[-1])
+            warn(member, self._members[-1])
 
 
 def _warn_if_overridden(member: Member, last: Member) -> None:
@@ -81,6 +91,26 @@ def _warn_if_overridden(member: Member, last: Member) -> None:
             "shardlane:overridden-policy",
             f"The policy {member.props.policy} is overridden by {last.props.policy}, because "
             f"{cause}. Give both consumers the same policy, or use a function for each.",
+        )
+
+
+def _warn_if_different(member: Member, other: Member) -> None:
+    """Names both settings, because the construct cannot read which of them the app has set."""
+    warn = Annotations.of(member.construct).add_warning_v2
+    cause = f"{other.construct.node.path} invokes the same function or one of its aliases"
+    if member.part.environment != other.part.environment:
+        warn(
+            "shardlane:unused-lot",
+            f"Only one of the parking lots {_describe(member.part)} and {_describe(other.part)} "
+            f"is used, because {cause}. Records in the lot that the function's variables do not "
+            "name are not redriven, and newer records overtake them. Check that lot with "
+            "`shardlane parked`, then give both consumers the `part` that is in use.",
+        )
+    if member.props.policy is not other.props.policy:
+        warn(
+            "shardlane:overridden-policy",
+            f"Only one of the policies {member.props.policy} and {other.props.policy} applies, "
+            f"because {cause}. Give both consumers the same policy, or use a function for each.",
         )
 
 

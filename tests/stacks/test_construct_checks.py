@@ -20,7 +20,7 @@ from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
 from stacks.constructs import AlarmProps, AlarmTopic, ConsumerDashboard, KeyedConsumer, MappingProps
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
-from tests.stacks.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN
+from tests.stacks.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN, STREAM_ARN
 
 ALARM = "AWS::CloudWatch::Alarm"
 
@@ -66,6 +66,21 @@ def add_shared_functions(app):
     function = new_function(Stack(app, "separate"))
     for name, policy in (("orders", "park"), ("returns", "drop"), ("refunds", "drop")):
         connect(function, name, name, policy=policy)
+
+    function = new_function(Stack(app, "shared-aliases"))
+    first = connect(function.add_alias("blue"), alarms=AlarmProps(), batch_size=20)
+    second = connect(function.add_alias("green"), "Refunds", first.part, AlarmProps())
+    for name, value in second.environment.items():
+        function.add_environment(name, value)
+
+    connect(function := new_function(Stack(app, "separate-alias")), "orders", "orders")
+    connect(function.add_alias("live"), "refunds", "refunds", policy="drop")
+
+    first = connect(function := new_function(Stack(app, "first-stack")), alarms=AlarmProps())
+    stack = Stack(app, "second-stack")
+    arguments = {"consumer": first.part, "on_failure": first.on_failure}
+    source = aws_kinesis.Stream.from_stream_arn(stack, "Imported", STREAM_ARN)
+    KeyedConsumer(stack, "Refunds", function=function, source=source, **arguments)
 
 
 @pytest.fixture(scope="module")
@@ -148,6 +163,25 @@ def test_separate_lots_keep_the_last_one_and_name_what_is_overridden(made):
     for name, text in (("orders", orders), ("returns", returns)):
         assert f"separate/{name}/Lot (consumer '{name}') is not used" in text
         assert "use separate/refunds/Lot" in text
+
+
+def test_aliases_of_one_function_share_a_lot(made):
+    shared = made.stack("shared-aliases")
+    assert variables_of(shared)["REDRIVE_BATCH_SIZE"] == "20"
+    assert len(shared.of_type(ALARM)) == 15
+    assert warnings_of(made, "shared-aliases") == []
+
+
+def test_separate_lots_of_a_function_and_its_alias_are_both_named(made):
+    lot, policy = warnings_of(made, "separate-alias")
+    for name in ("orders", "refunds"):
+        assert f"separate-alias/{name}/Lot (consumer '{name}')" in lot
+    assert "Only one of the policies park and drop applies" in policy
+
+
+def test_a_second_stream_in_another_stack_keeps_its_alarm_names(made):
+    names = {each.properties["AlarmName"] for each in made.stack("second-stack").of_type(ALARM)}
+    assert {"second-stack-billing-failed", "second-stack-billing-parked"} <= names
 
 
 @pytest.mark.parametrize(
