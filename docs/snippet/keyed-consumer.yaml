@@ -153,7 +153,14 @@ Resources:
           - Ref: AWS::NoValue
         Version: '2012-10-17'
       PolicyName:
-        Fn::Sub: ${AWS::StackName}-${AWS::Region}
+        Fn::If:
+        - CreatesTable
+        - Fn::Sub: ${AWS::StackName}-${AWS::Region}
+        - Fn::Select:
+          - 2
+          - Fn::Split:
+            - /
+            - Ref: AWS::StackId
       Roles:
       - Ref: FunctionRoleName
   RedriveOnce:

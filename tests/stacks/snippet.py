@@ -136,7 +136,10 @@ def _merged(fan_out, polling):
 
 def _add_grant_options(grants):
     # Roles are global, and two stacks cannot manage inline policies of the same name on one role.
-    grants["PolicyName"] = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
+    # The generated name of a nested stack can alone reach a policy name's 128 characters.
+    stack_uuid = {"Fn::Select": [2, {"Fn::Split": ["/", {"Ref": "AWS::StackId"}]}]}
+    by_name = {"Fn::Sub": "${AWS::StackName}-${AWS::Region}"}
+    grants["PolicyName"] = _if("CreatesTable", by_name, stack_uuid)
     statements = grants["PolicyDocument"]["Statement"]
     for index, each in enumerate(statements):
         if each["Resource"] == {"Ref": "StreamConsumerArn"}:

@@ -137,6 +137,11 @@ def test_the_sam_example_configures_the_function_for_its_nested_stack(templates,
     assert topic.endswith("app-AlarmTopic")
 
 
+def test_the_policy_name_is_valid_in_a_nested_stack_with_the_longest_name():
+    nested = deployed("n" * 128, load(TEMPLATE), **REQUIRED, ParkingTableName="parking")
+    assert re.fullmatch(r"[\w+=,.@-]{1,128}", nested["Grants"]["PolicyName"])
+
+
 # --- Terraform --------------------------------------------------------------------------------
 
 
