@@ -5,6 +5,7 @@ The server has its own threads, so it also responds while a handler blocks the e
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from collections.abc import Iterator
@@ -29,6 +30,9 @@ def status_server(subscription: Subscription, host: str, port: int) -> Iterator[
     except (OSError, TypeError) as error:  # A TypeError reports a host that cannot be encoded.
         message = f"cannot listen on --status-host {host!r}, --status-port {port}: {error}"
         raise SettingsError(message) from error
+    if hasattr(os, "register_at_fork"):
+        # A handler's child can outlive the worker, and would keep its successor from listening.
+        os.register_at_fork(after_in_child=server.socket.close)
     with server:
         threading.Thread(target=server.serve_forever, name="shardlane-status", daemon=True).start()
         try:

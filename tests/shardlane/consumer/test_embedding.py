@@ -102,6 +102,51 @@ def test_a_child_does_not_inherit_the_signal_handlers_of_the_application():
     assert exit_codes == [-signal.SIGTERM]
 
 
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="only a forked child inherits signal handlers")
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_signal_to_a_child_of_a_thread_pool_does_not_reach_the_application():
+    stream, received = Stream(), []
+    stream.put(b"x")
+    subscription = stream.subscription()
+
+    def fork():
+        if (pid := os.fork()) == 0:
+            signal.raise_signal(signal.SIGTERM)
+            os._exit(0)
+        os.waitpid(pid, 0)
+
+    async def handle(record):
+        await asyncio.get_running_loop().run_in_executor(None, fork)
+        signal.raise_signal(signal.SIGUSR1)  # The loop receives signals in order.
+
+    async def main():
+        for number in (signal.SIGTERM, signal.SIGUSR1):
+            asyncio.get_running_loop().add_signal_handler(number, received.append, number)
+        async with running(subscription, subscription.run(handle)) as until:
+            await until(lambda: received)
+
+    asyncio.run(main())
+    assert received == [signal.SIGUSR1]
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="only a forked child inherits the socket")
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_child_that_outlives_the_worker_does_not_keep_the_status_port():
+    context, subscription = multiprocessing.get_context("fork"), Subscription("orders")
+    started = context.Event()
+    child = context.Process(target=lambda: (started.set(), time.sleep(TIMEOUT_S)))
+    try:
+        with status_server(subscription, "127.0.0.1", 0) as port:
+            child.start()
+            assert started.wait(TIMEOUT_S)
+            assert httpx.get(f"http://127.0.0.1:{port}/health", trust_env=False).status_code == 503
+        with status_server(subscription, "127.0.0.1", port) as reused:
+            assert reused == port
+    finally:
+        child.kill()
+        child.join()
+
+
 def test_the_status_server_follows_the_subscription(monkeypatch):
     stream = Stream()
     stream.put(b"x")

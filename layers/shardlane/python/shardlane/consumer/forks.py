@@ -2,6 +2,10 @@
 
 A forked child inherits the signal handlers, and the socket through which they wake the event loop.
 ``child.terminate()`` would then stop the worker, and the child would keep running.
+
+A handler can fork in a thread pool that does not inherit its context. Every child of a process that
+runs a subscription therefore gives up the socket. Only a child that is known to be a handler's also
+gets the default signal handlers, because the application's other children may rely on theirs.
 """
 
 from __future__ import annotations
@@ -16,40 +20,46 @@ _SIGNALS = {
     getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGUSR1") if hasattr(signal, name)
 }
 _in_worker = ContextVar("shardlane_in_worker", default=False)
-_mask: ContextVar[set[int]] = ContextVar("shardlane_signal_mask")
+_runs: set[object] = set()
+_mask: ContextVar[set[int] | None] = ContextVar("shardlane_signal_mask", default=None)
+"""The signal mask to restore after the current fork, if it was changed."""
 
 
 @contextmanager
 def default_signals_in_children() -> Iterator[None]:
-    """Apply to the forks of all tasks and threads that inherit the current context."""
-    before = _in_worker.get()
+    """Enclose a run. Its handlers are the tasks and threads that inherit the current context."""
+    before, run = _in_worker.get(), object()
     _in_worker.set(True)
+    _runs.add(run)
     try:
         yield
     finally:
+        _runs.discard(run)
         _in_worker.set(before)
 
 
 def _before_fork() -> None:
-    if _in_worker.get():  # A signal must wait until the child has reset its handlers.
+    if _runs or _in_worker.get():  # A signal must wait until the child is detached.
         _mask.set(signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS))
 
 
 def _unblock() -> None:
-    if _in_worker.get():
-        signal.pthread_sigmask(signal.SIG_SETMASK, _mask.get())
+    if (mask := _mask.get()) is not None:
+        _mask.set(None)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _in_child() -> None:
-    if not _in_worker.get():
+    if _mask.get() is None:
         return
     signal.set_wakeup_fd(-1)
-    for number in _SIGNALS:
+    for number in _SIGNALS if _in_worker.get() else ():
         if callable(signal.getsignal(number)):
             is_interrupt = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
-    _unblock()
+    _runs.clear()
     _in_worker.set(False)
+    _unblock()
 
 
 if hasattr(os, "register_at_fork"):
