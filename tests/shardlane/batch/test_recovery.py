@@ -130,6 +130,28 @@ def test_a_slow_bulk_call_is_narrowed_within_ten_retries(deploy, policy, pack, b
     assert set(function.committed) == set(range(500)) - {bad}
 
 
+@pytest.mark.parametrize("bad", [0, 28, 39])
+def test_a_search_keeps_its_progress_if_the_cause_looks_like_an_outage(deploy, bad):
+    function = deploy(None, bulk_size=500)
+
+    def write(records):
+        numbers = [each.json() for each in records]
+        function.process.sleep_s(5 + 0.22 * len(numbers))
+        if -1 in numbers:
+            function.process.sleep_s(10)
+            raise TimeoutError
+        function.committed += numbers
+
+    function.function = lambda event, context: process_partial_response(
+        event, write, function.processor, context
+    )
+    assert function.deliver(aggregate(rows(40, [bad])))[-1] is None
+    assert (set(function.committed), list(function.parked())) == (
+        set(range(40)) - {bad},
+        [f"k{bad}"],
+    )
+
+
 @pytest.mark.parametrize("pack", [list, aggregate])
 def test_a_hang_in_a_bulk_call_costs_four_timeouts(deploy, pack):
     function = deploy(hangs(137), bulk_size=500)

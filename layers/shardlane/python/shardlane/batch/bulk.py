@@ -63,6 +63,12 @@ class BulkCalls:
         self.begin_search(Search(suspects, error, splits=True))
         self.divide(sorted(set(group).difference(suspects)), suspects, (len(suspects) + 1) // 2)
 
+    def wait(self, group: Sequence[int], error: Exception) -> None:
+        """Note a call that failed like an outage. A search that was splitting it keeps its
+        progress, because a delivery may have no time for a success before that call."""
+        splits = any(each in self._searches and self._searches[each].splits for each in group)
+        self.begin_search(Search(self.suspects_in(group), error, splits=splits))
+
     def suspects_in(self, group: Sequence[int]) -> Sequence[int]:
         """Return the records of a failed call that can have caused the failure."""
         searches = self._searches

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from shardlane.batch.bulk import Search
 from shardlane.batch.parking import Parking
 from shardlane.batch.state import Batch
 from shardlane.clock import epoch_ms
@@ -74,7 +73,7 @@ class Failures:
             batch.continues_during_backoff = False
             if probes is Remedy.PROBE:
                 bulk.outages.update(dict.fromkeys(group, (since_ms, before)))
-                bulk.begin_search(Search(bulk.suspects_in(group), error, splits=False))
+                bulk.wait(group, error)
             due_s = batch.clock.monotonic_s() + verdict.wait_ms / 1000
             if verdict.action is Action.RETRY and batch.budget.fits(due_s + ran_s):
                 batch.retry(group[0], due_s, ran_s)
