@@ -69,6 +69,11 @@ class Budget:
             self.shared.longest_call_s = ran_s
             self.invocation.longest_call_s = max(self.invocation.longest_call_s, ran_s)
 
+    def defer(self, sequence_number: str) -> None:
+        """Make the invocation's later batches end before this record too."""
+        if not self.interrupts:
+            self.invocation.defer(sequence_number)
+
     def fits(self, end_s: float) -> bool:
         return end_s < self.deadline.stop_s
 

@@ -76,6 +76,9 @@ class Invocation:
         self._watch: AbstractContextManager[None] | None = None
         self._first: tuple[int, object] | None = None
         self._passes: dict[Hashable, int] = {}
+        self._is_late = False
+        self._on_late: Callable[[], None] | None = None
+        self._noting = threading.Lock()
 
     def __enter__(self) -> None:
         self._token = _current.set(_current.get(self))
@@ -83,6 +86,8 @@ class Invocation:
     def __exit__(self, *_: object) -> None:
         if self._watch is not None:
             self._watch.__exit__(None, None, None)
+        with self._noting:  # A note must not be sent during a later invocation.
+            self._on_late = None
         if self._token is not None:
             _current.reset(self._token)
         self._token = self._watch = None
@@ -93,6 +98,22 @@ class Invocation:
             if self._token is not None and self._watch is None:
                 self._watch = create()
                 self._watch.__enter__()
+
+    def when_late(self, on_late: Callable[[], None]) -> None:
+        """Call ``on_late`` if the function is still running shortly before its timeout. It replaces
+        the callback of an earlier batch."""
+        with self._noting:
+            if self._is_late:
+                on_late()
+            elif self._watch is not None:
+                self._on_late = on_late
+
+    def note_late(self) -> None:
+        """Report that the timeout is near. A batch that is running has its own watch."""
+        with self._noting:
+            self._is_late = True
+            if self._on_late is not None and not self.is_in_handlers:
+                self._on_late()
 
     def begins_with(self, sequence_number: str, event: object) -> bool:
         """Return whether a batch has the lowest record of the first event so far. ``event`` tells

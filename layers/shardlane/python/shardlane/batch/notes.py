@@ -109,15 +109,21 @@ class Notebook:
     def has_note(self) -> bool:
         return bool(self._stored)
 
-    def save(self, memos: dict[int, Memo], figures: dict[str, float]) -> None:
-        """Replace the note, or delete it if nothing is left to remember."""
+    def save(
+        self, memos: dict[int, Memo], figures: dict[str, float], found_at: int | None = None
+    ) -> None:
+        """Replace the note, or delete it if nothing is left to remember.
+
+        ``found_at`` names the note after that record, because its first may be acknowledged.
+        """
         known = {self._id(position): memo for position, memo in memos.items()} | self._later
         kept = {id_: known[id_] for id_ in sorted(known, key=_order)[:MAX_MEMOS]}
-        if kept and kept == self._saved:
+        if kept and kept == self._saved and found_at is None:
             return
         outdated, self._stored, self._saved = self._stored, set(), kept
         if kept:
-            name, text = self._name(next(iter(kept)).partition(":")[0]), _encode(kept, figures)
+            first = next(iter(kept)) if found_at is None else self._id(found_at)
+            name, text = self._name(first.partition(":")[0]), _encode(kept, figures)
             self._write(name, text)
             self._stored = {(name, store) for store in self._stores}
         for store in self._stores:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import groupby
 
 from shardlane.batch.budget import WHOLE_SHARE
@@ -44,6 +45,7 @@ class Recovery:
         self._overruns: list[RunningCall] = []
         self._saving = threading.Lock()
         self._is_closed = False
+        self._timeout_memos: dict[int, Memo] = {}
         if memos:
             self._resume()
         if (deferred := batch.invocation.deferred_from) is not None:
@@ -155,24 +157,41 @@ class Recovery:
                 return []
             with self._batch.lock:
                 calls = running()
-                memos = self._next_memos(calls, start=0)
-            self._save(memos)
+                self._timeout_memos = self._next_memos(calls, start=0)
+            self._save(self._timeout_memos)
         return calls
 
     def close(self) -> None:
         """Save the note for the records that the response leaves unacknowledged."""
-        batch, memos = self._batch, {}
+        batch = self._batch
         with self._saving:
             self._is_closed = True
-            with batch.lock:
-                if (first := batch.schedule.first_unsettled) < len(batch.results):
-                    memos = self._next_memos(self._overruns, batch.start_of(first))
-                    if batch.budget.is_out_of_time and not batch.budget.interrupts:
-                        batch.invocation.defer(batch.records.sequence_numbers[first])
-            self._save(memos)
-            self._notebook.delete_expired()
+        with batch.lock:
+            first = batch.schedule.first_unsettled
+        if first < len(batch.results) and batch.budget.is_out_of_time:
+            batch.budget.defer(batch.records.sequence_numbers[first])
+        start = first if first == len(batch.results) else batch.start_of(first)
+        self._save_final(start, is_late=start > 0 and bool(self._timeout_memos))
+        self._notebook.delete_expired()
+        if start > 0 and not self._timeout_memos:
+            batch.invocation.when_late(partial(self._save_final, start, is_late=True))
 
-    def _save(self, memos: dict[int, Memo]) -> None:
+    def _save_final(self, start: int, *, is_late: bool) -> None:
+        """``start`` is where the delivery after the response begins. If the invocation is late, it
+        can still time out before that response, and the next one must then do less."""
+        batch = self._batch
+        with self._saving:
+            with batch.lock:
+                memos = {}
+                if start < len(batch.results):
+                    memos = self._next_memos(self._overruns, start)
+                if is_late:
+                    earlier = self._timeout_memos | self._next_memos((), start=0)
+                    memos |= {at: memo for at, memo in earlier.items() if at < start}
+                    memos.setdefault(start // 2, {})["unfinished"] = True
+            self._save(memos, start if is_late and start < len(batch.results) else None)
+
+    def _save(self, memos: dict[int, Memo], found_at: int | None = None) -> None:
         if not (memos or self._notebook.has_note):
             return
         invocation = self._batch.invocation
@@ -182,7 +201,7 @@ class Recovery:
             or self._notebook.figures.get("call_s", 0.0),
             "credit": self._batch.credit.balance,
         }
-        self._notebook.save(memos, figures)
+        self._notebook.save(memos, figures, found_at)
 
     def _next_memos(self, running: Sequence[RunningCall], start: int) -> dict[int, Memo]:
         """``start`` is the position at which the next delivery begins."""

@@ -43,6 +43,8 @@ def report_batch(
 
 
 def report_function(invocation: Invocation, logger: FailureLogger) -> None:
+    """Make the next delivery respond earlier, in case the function's own work times out."""
+    invocation.note_late()
     if not invocation.is_in_handlers:
         logger.warning(
             "The invocation is close to its timeout outside the record handler. "
