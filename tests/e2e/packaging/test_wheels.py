@@ -19,6 +19,12 @@ from tools.install import with_pip, with_uv
 
 ROOT = Path(__file__).parents[3]
 WHEEL_OF = {"shardlane": ROOT, "shardlane_lab": ROOT / "lab"}
+NO_CREDENTIALS = {
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+    "AWS_EC2_METADATA_DISABLED": "true",
+}
+"""A new user has no profile, Region or instance role, whatever this machine has."""
 
 pytestmark = pytest.mark.slow("builds both wheels and installs them with what they depend on")
 
@@ -29,7 +35,7 @@ def run(*command: str | Path, folder: Path, **more: str) -> str:
     done = subprocess.run(
         [str(part) for part in command],
         cwd=folder,
-        env=kept | more,
+        env=kept | NO_CREDENTIALS | more,
         capture_output=True,
         text=True,
         timeout=400,
