@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import io
 import json
 import os
@@ -57,24 +58,38 @@ class Parser(argparse.ArgumentParser):
 def exit_status(program: str, execute: Callable[[], int], problem: type[Exception]) -> int:
     """Runs a command and returns its exit code.
 
-    A ``problem`` is printed and gives 2, a closed pipe gives 1, and Ctrl-C gives 130. Any other
-    exception is a bug and keeps its traceback.
+    A ``problem`` or a full disk is printed and gives 2, a closed pipe gives 1, and Ctrl-C gives
+    130. Any other exception is a bug and keeps its traceback.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # its encoding may lack a key's letters
     try:
-        return execute()
+        exit_code = execute()
+        print(end="", flush=True)  # Buffered output can fail too.
+        return exit_code
     except problem as error:
         print(printable(f"{program}: {error}".expandtabs(), multiline=True), file=sys.stderr)
         return 2
     except BrokenPipeError:
-        # Whoever read the output has enough, as `| head` does. Nothing more can be written there,
-        # and Python would try once more at its end.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        _discard_output()  # Whoever read the output has enough, as `| head` does.
         return 1
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        try:
+            sys.stdout.flush()  # The full disk may be that of another file.
+        except OSError:
+            _discard_output()
+        print(f"{program}: cannot write: {error.strerror}", file=sys.stderr)
+        return 2
     except KeyboardInterrupt:
         print(f"{program}: stopped", file=sys.stderr)
         return 130
+
+
+def _discard_output() -> None:
+    """Keeps Python from repeating a failed write when it exits."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def add_confirmation(parser: argparse.ArgumentParser) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -45,6 +46,17 @@ def test_what_nobody_planned_keeps_its_trace() -> None:
 
     with pytest.raises(OSError, match="no space left"):
         exit_status("tool", execute, LookupError)
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+@pytest.mark.parametrize("size", [1, 100_000], ids=["buffered", "written"])
+def test_output_to_a_full_disk_is_an_error(size: int) -> None:
+    program = UNREAD.replace("100_000, flush=True", str(size))
+    with Path("/dev/full").open("w") as full:
+        done = subprocess.run(
+            [sys.executable, "-c", program], stdout=full, stderr=subprocess.PIPE, check=False
+        )
+    assert (done.returncode, done.stderr) == (2, b"tool: cannot write: No space left on device\n")
 
 
 def test_a_reader_that_has_enough_gets_no_trace() -> None:
