@@ -110,8 +110,9 @@ def _validate_repair(given: argparse.Namespace, selection: Selection) -> None:
     for name in ("replace_first", "skip_first", "sequence"):
         if getattr(given, name) is not None and not selection.is_one_key:
             raise ShardlaneError(
-                f"--{name.replace('_', '-')} requires --key or --key-hash for one key. For several "
-                "keys, use `shardlane skip`, or `shardlane export` and `shardlane import`"
+                f"--{name.replace('_', '-')} requires --key or --key-hash for one key, and no "
+                "other selection. Otherwise, use `shardlane skip`, or `shardlane export` and "
+                "`shardlane import`"
             )
     if given.replace_first is None and given.raw:
         raise ShardlaneError("--raw requires --replace-first")
