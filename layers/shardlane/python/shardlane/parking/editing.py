@@ -111,6 +111,7 @@ class KeyEditor:
         new = self._call(self._store.fitted, self._with_payload(record, payload))
         if replaced := self._call(self._store.overwrite, record, new):
             self._tries = UNTRIED
+        self._delete_unreferenced_parts(record if replaced else new)
         return replaced
 
     def skip(self, record: Parked) -> None:
@@ -120,6 +121,7 @@ class KeyEditor:
             self._delete_payload(record)
         self._tries = UNTRIED
         self.deleted += 1
+        self._delete_unreferenced_parts(record)
 
     def erase(self) -> None:
         """Delete every record and lift the key, unless records arrive faster than that.
@@ -151,6 +153,12 @@ class KeyEditor:
         # The method is optional, because stores of earlier releases lack it.
         if record.data is None and hasattr(self._store, "delete_payload"):
             self._call(self._store.delete_payload, record)
+
+    def _delete_unreferenced_parts(self, record: Parked) -> None:
+        """The store leaves throttled parts to a later call, which a command may never make. An
+        erasure could not find them."""
+        if record.parts and hasattr(self._store, "delete_payload"):
+            self._lot().call(self._store.delete_payload, record)
 
     def _page(self, limit: int) -> list[Parked]:
         key = self._key
