@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from shardlane.errors import ParkingError
+from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import key_hash
+from shardlane.parking.table import Table
 from tests.cli.incident import (
     WORKER,
     bad,
@@ -84,6 +85,14 @@ def test_nothing_changes_without_a_backup(command, backup, two):
     assert (two.parked(), {each: each.read_bytes() for each in Path().iterdir()}) == (BEFORE, files)
 
 
+@pytest.mark.parametrize("command", [IMPORT, SKIP], ids=lambda each: each[0])
+def test_standard_output_is_not_accepted_as_a_backup(command, two, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        two.run(*command, "--backup", "-", "--yes")
+    assert "must be a file, got '-'" in capsys.readouterr().err
+    assert two.parked() == BEFORE
+
+
 def test_the_backup_of_another_selection_is_not_resumed(two):
     two.run("skip", "--key", "bob", "--backup", "skipped.jsonl", "--yes")
     assert "another command or selection" in two.run(*SKIP, "--yes", status=2)
@@ -106,6 +115,47 @@ def test_a_corrected_or_untried_record_is_not_skipped(two):
     assert "Omitted 2 keys" in two.run("skip", "--all", "--backup", "again", "--yes", lot=WORKER)
     two.scheduled_redrive()
     assert two.handled == {"alice": [1, 2], "bob": [2]}
+
+
+@pytest.mark.parametrize(("command", "status"), [("export", 1), ("skip --dry-run", 0)])
+@pytest.mark.parametrize("selection", ["--all", "--key alice", "--older-than 0s"])
+def test_a_key_without_a_failing_record_is_not_reported_as_absent(
+    command, status, selection, incident
+):
+    incident.send("alice", bad(1), good(2))
+    incident.store.remove(head(incident, "alice"))
+    incident.sleep(1)
+    output = incident.run(*command.split(), *selection.split(), status=status)
+    assert output.startswith("Omitted 1 key")
+    assert "parked for" not in output
+
+
+def test_a_plan_does_not_announce_a_redrive_that_it_omits(two):
+    for key in BEFORE:
+        replace_first(two.store, head(two, key), json.dumps(bad(9)).encode())
+    assert "There is nothing to correct" in two.run(*IMPORT, "--dry-run")
+    assert "There is nothing to correct" in two.run(*IMPORT, status=1)
+
+
+@pytest.mark.parametrize("command", ["import fixed.jsonl", "skip --from-file fixed.jsonl"])
+def test_a_throttled_table_keeps_no_part_of_a_former_payload(
+    command, run, function, dynamodb, monkeypatch
+):
+    function.deliver("alice", b"x" * 400_000)
+    line = json.loads(run("export", "--all").out)
+    write_lines("fixed.jsonl", [line | {"data": '{"cents": 1}'}])
+    delete, throttled = Table.delete, set()
+
+    def throttle_each_part_once(table, key, *condition, **values):
+        if key["pk"]["S"].startswith("part#") and key["sk"]["S"] not in throttled:
+            throttled.add(key["sk"]["S"])
+            raise StoreUnavailable("throttled")
+        return delete(table, key, *condition, **values)
+
+    monkeypatch.setattr(Table, "delete", throttle_each_part_once)
+    run(*command.split(), "--yes")
+    items = dynamodb._table.client.scan(TableName=TABLE)["Items"]
+    assert [each["sk"] for each in items if each["pk"]["S"].startswith("part#")] == []
 
 
 def test_an_unreadable_payload_can_be_skipped_only_by_itself(two, monkeypatch):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from contextlib import closing
-from pathlib import Path
 
 from shardlane.parking.stores import key_hash
 from shardlane_cli.aws import account
@@ -13,6 +12,7 @@ from shardlane_cli.key_redrive import add_wait
 from shardlane_cli.lot import Lot, add_lot
 from shardlane_cli.payloads import is_json_document
 from shardlane_cli.repair.failing import readable_payload
+from shardlane_cli.repair.new_file import backup_path
 from shardlane_cli.repair.plan import Change, Plan, Status
 from shardlane_cli.repair.record_file import read_records
 from shardlane_cli.repair.spool import Spool
@@ -29,7 +29,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("file", metavar="FILE", help="edited output of `shardlane export`, or - for standard input")
     add(
         "--backup",
-        type=Path,
+        type=backup_path,
         metavar="FILE",
         help="where to save the original records (default: backup-ID.jsonl)",
     )

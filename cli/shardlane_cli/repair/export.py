@@ -11,7 +11,7 @@ from pathlib import Path
 
 from shardlane_cli.aws import account
 from shardlane_cli.lot import Lot, add_lot
-from shardlane_cli.repair.failing import failing_records, readable_payload
+from shardlane_cli.repair.failing import all_records, failing_records, readable_payload
 from shardlane_cli.repair.new_file import write_new_file, writing
 from shardlane_cli.repair.record_file import format_line
 from shardlane_cli.selection import Selection, add_selection
@@ -37,8 +37,7 @@ def execute(given: argparse.Namespace) -> int:
 
     def read(lot: Lot) -> Iterator[bytes]:
         nonlocal exported, unreadable
-        every_record = (record for key in selection.keys(lot) for record in lot.records(key))
-        for record in every_record if given.all_records else failing_records(lot, selection):
+        for record in (all_records if given.all_records else failing_records)(lot, selection):
             if (payload := readable_payload(lot, record)) is None:
                 unreadable += 1
             else:
@@ -46,14 +45,13 @@ def execute(given: argparse.Namespace) -> int:
                 yield format_line(lot, record, payload)
 
     with account(given) as clients:
-        lines = read(lot := Lot(clients, given))
-        if (first := next(lines, None)) is None:
-            if not unreadable:
-                with redirect_stdout(sys.stderr):
-                    selection.report_nothing(lot)
-            return 1
+        lines = read(Lot(clients, given))
+        with redirect_stdout(sys.stderr):  # An empty selection explains itself.
+            if (first := next(lines, None)) is None:
+                return 1
         if given.output in (None, "-"):
             sys.stdout.writelines(line.decode() for line in chain([first], lines))
+            sys.stdout.flush()
         else:
             with writing(given.output, "the export", "Choose another file with --output"):
                 write_new_file(Path(given.output), chain([first], lines))

@@ -1,4 +1,4 @@
-"""Reads the failing records of selected keys, with one large payload in memory at a time."""
+"""Reads the records of selected keys, with one large payload in memory at a time."""
 
 from __future__ import annotations
 
@@ -10,20 +10,38 @@ from shardlane.parking.editing import has_failed
 from shardlane.parking.operations import read_payload
 from shardlane.parking.stores import Parked
 from shardlane_cli.lot import Lot, position
-from shardlane_cli.selection import Selection
+from shardlane_cli.selection import Match, Selection
 from shardlane_cli.terminal import counted, shown_key, wrapped
 
 
 def failing_records(lot: Lot, selection: Selection) -> Iterator[Parked]:
     """Streams each key's first record, unless it is only waiting for its first attempt."""
     waiting = 0
-    for _, head in selection.matches(lot):
+    for _, head in _matches(lot, selection):
         if head is not None and has_failed(head):
             yield head
         else:
             waiting += 1
     if waiting:
-        print(f"Omitted {counted(waiting, 'key')} without a failing record.", file=sys.stderr)
+        notice = (
+            f"Omitted {counted(waiting, 'key')} whose first record has no stored error. Such a "
+            "record is waiting for a redrive, or crashes the process in each one. To select it, "
+            "use `shardlane export --all-records`."
+        )
+        print(wrapped(notice), file=sys.stderr)
+
+
+def all_records(lot: Lot, selection: Selection) -> Iterator[Parked]:
+    """Streams each key's records in order."""
+    return (record for key, _ in _matches(lot, selection) for record in lot.records(key))
+
+
+def _matches(lot: Lot, selection: Selection) -> Iterator[Match]:
+    match = None
+    for match in selection.matches(lot):
+        yield match
+    if match is None:
+        selection.report_nothing(lot)
 
 
 def readable_payload(lot: Lot, record: Parked) -> bytes | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import errno
 import os
 import tempfile
@@ -10,6 +11,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from shardlane_cli.files import FilePath, InputError
+
+
+def backup_path(text: str) -> Path:
+    """An argparse type. A repeated command reads its backup, where ``-`` is standard input."""
+    if (path := Path(text)) == Path("-"):
+        raise argparse.ArgumentTypeError(f"must be a file, got {text!r}")
+    return path
 
 
 def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:

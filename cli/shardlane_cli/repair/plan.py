@@ -19,7 +19,7 @@ from shardlane.clock import SystemClock
 from shardlane.parking.editing import KeyEditor, record_at
 from shardlane.parking.operations import find_keys
 from shardlane.parking.records import digest_of
-from shardlane.parking.stores import Parked
+from shardlane.parking.stores import Parked, ParkedKey
 from shardlane_cli.aws import Clients
 from shardlane_cli.concurrency import concurrently
 from shardlane_cli.files import InputError
@@ -99,17 +99,15 @@ class Plan:
         """Confirms, backs up, changes and redrives. Returns the exit code."""
         pending = [each for each in self.changes if each.id in self._originals]
         _report([each for each in self.changes if each.id not in self._originals])
-        # An interrupted command may have changed a key without redriving it.
-        hashes = [each.id.key_hash for each in self.changes if each.status is not Status.UNCHANGED]
         if pending:
             print(self._summary.table(SystemClock.wall_ms(), "RECORDS"), flush=True)
             keys = counted(len({each.id.key_hash for each in pending}), "key")
             what = f"{verb} {counted(len(pending), 'record')} of {keys} and redrive the keys"
-        elif parked := find_keys(self.lot.store, self.lot.consumer, hashes):
+        elif parked := self._keys_to_redrive():
             what = f"{verb} no record and redrive {counted(len(parked), 'key')}"
         else:
             print(f"There is nothing to {verb}.")
-            return 0
+            return 1 if self._incomplete() and not given.dry_run else 0
         if given.dry_run:
             print(f"Dry run: would {what}.")
             return 0
@@ -119,11 +117,19 @@ class Plan:
             self._back_up(given.backup or self._default_backup())
             self._apply(pending)
             _report(pending)
-        incomplete = {each.id.key_hash for each in self.changes if each.status in _INCOMPLETE}
+        parked = self._keys_to_redrive()
+        exit_code = KeyRedrive(given, clients, self.lot, len(parked)).run(parked)
+        return 1 if self._incomplete() else exit_code
+
+    def _incomplete(self) -> set[str]:
+        return {each.id.key_hash for each in self.changes if each.status in _INCOMPLETE}
+
+    def _keys_to_redrive(self) -> list[ParkedKey]:
+        # An interrupted command may have changed a key without redriving it.
+        hashes = [each.id.key_hash for each in self.changes if each.status is not Status.UNCHANGED]
+        incomplete = self._incomplete()
         ready = [each for each in hashes if each not in incomplete]
-        parked = find_keys(self.lot.store, self.lot.consumer, ready)
-        exit_code = KeyRedrive(given, clients, self.lot, len(parked)).run(parked.values())
-        return 1 if incomplete else exit_code
+        return list(find_keys(self.lot.store, self.lot.consumer, ready).values())
 
     def _default_backup(self) -> Path:
         """Returns a name that depends on the records, so that no other backup has it."""

@@ -17,6 +17,7 @@ from shardlane_cli.files import FilePath, InputError
 from shardlane_cli.key_redrive import add_wait
 from shardlane_cli.lot import Lot, add_lot
 from shardlane_cli.repair.failing import failing_records, readable_payload
+from shardlane_cli.repair.new_file import backup_path
 from shardlane_cli.repair.plan import Change, Plan
 from shardlane_cli.repair.record_file import RecordId, read_records
 from shardlane_cli.repair.spool import Spool
@@ -33,7 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add(
         "--backup",
-        type=Path,
+        type=backup_path,
         metavar="FILE",
         help="where to save the records; required when selecting keys. If FILE exists, the command "
         "resumes and skips only the records in it",
@@ -63,10 +64,7 @@ def execute(given: argparse.Namespace) -> int:
             for record in failing_records(plan.lot, selection):
                 plan.changes.append(change := Change(RecordId.of(record), None))
                 plan.accept(change, record, readable_payload(plan.lot, record))
-        if not plan.changes:
-            selection.report_nothing(plan.lot)
-            return 0
-        return plan.execute("skip", given, clients)
+        return plan.execute("skip", given, clients) if plan.changes else 0
 
 
 def _validate(given: argparse.Namespace, selection: Selection) -> None:
@@ -76,8 +74,6 @@ def _validate(given: argparse.Namespace, selection: Selection) -> None:
             raise ShardlaneError("specify --backup FILE, where the skipped records will be saved")
     elif selection.is_given:
         raise ShardlaneError(f"--from-file cannot be combined with {OPTIONS}")
-    if given.backup == Path("-"):
-        raise ShardlaneError("--backup must be a file, got '-'")
 
 
 def _resume(plan: Plan, backup: Path, fingerprint: str) -> None:
