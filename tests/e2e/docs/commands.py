@@ -84,7 +84,11 @@ def _make(arguments):
 
 def _pip(arguments):
     assert arguments[0] == "install"
-    for requirement in arguments[3 if arguments[1] == "--target" else 1 :]:
+    requirements = [each for each in arguments[1:] if each != "--upgrade"]
+    if requirements[0] == "--target":
+        assert "--upgrade" in arguments, "pip would keep the release that is in the folder"
+        del requirements[:2]
+    for requirement in requirements:
         name, extras = re.match(r"([^\[ ]+)(?:\[(.+)\])?", requirement).groups()
         assert not name.startswith("shardlane") or " @ " in requirement, "it is not on PyPI"
         project = ROOT / ("lab" if name.endswith("lab") else ".") / "pyproject.toml"

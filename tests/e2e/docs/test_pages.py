@@ -48,6 +48,7 @@ def test_commands_that_cannot_run_here_are_valid(block):
         "aws kinesis list-shards --no-such-flag orders",
         "make no-such-target",
         "pip install shardlane",
+        "pip install --target out .",
         "pip install '.[no-such-extra]'",
         "python tools/soak.py --no-such-flag",
     ],
