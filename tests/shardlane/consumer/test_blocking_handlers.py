@@ -5,9 +5,7 @@ import threading
 import time
 from math import inf
 
-import pytest
-
-from shardlane.consumer import by_key, thread_limit, workers
+from shardlane.consumer import LeaseTimings, Tuning, by_key, thread_limit, workers
 from shardlane.consumer.gate import gate_of_loop
 from tests.shardlane.consumer.realtime import Stream, running
 
@@ -88,8 +86,7 @@ def test_threads_are_limited_during_gil_contention_and_recover(monkeypatch):
         async with running(subscription, subscription.run(handle, workers(12))) as until:
             await until(lambda: len(calls) == 12)
             with monkeypatch.context() as contention:
-                contention.setattr(thread_limit, "gil_wait_s", lambda: 1)
-                contention.setattr(thread_limit, "_IDLE_CPU_S", 0)
+                contention.setattr(thread_limit, "is_gil_contended", lambda: True)
                 contention.setattr(thread_limit.ThreadLimit, "_grow", lambda self, **_: None)
                 await until(lambda: time.sleep(0.2) or gate._limit.max_calls == 4)
                 finish.release(8)
@@ -103,11 +100,37 @@ def test_threads_are_limited_during_gil_contention_and_recover(monkeypatch):
     assert asyncio.run(main()) == 12
 
 
-@pytest.mark.parametrize("is_idle", [True, False])
-def test_every_thread_starts_although_the_loop_is_always_late(monkeypatch, is_idle):
+def test_threads_continue_while_the_application_computes_on_the_loop():
+    stream, calls, proceed = Stream(), [], threading.Semaphore(0)
+    for _ in range(2):
+        stream.put(b"x")
+
+    def handle(record):
+        calls.append(record)
+        proceed.acquire()
+
+    def compute_until(condition):
+        until_s = time.monotonic() + 5
+        while not condition() and time.monotonic() < until_s:
+            pass
+
+    async def main():
+        tuning = Tuning(timings=LeaseTimings(ttl_s=600))
+        subscription = stream.subscription(tuning=tuning)
+        async with running(subscription, subscription.run(handle)) as until:
+            await until(lambda: calls)
+            late_s = time.thread_time() + 0.2
+            compute_until(lambda: time.thread_time() > late_s)
+            proceed.release(2)
+            compute_until(lambda: len(calls) == 2)
+            return len(calls)
+
+    assert asyncio.run(main()) == 2
+
+
+def test_every_thread_starts_although_the_loop_is_always_late(monkeypatch):
     """This is the case on a throttled host, or in an application that blocks its own loop."""
-    monkeypatch.setattr(thread_limit, "_IDLE_CPU_S", inf if is_idle else 0)
-    stream, barrier, passed = Stream(), threading.Barrier(64 if is_idle else 18), []
+    stream, barrier, passed = Stream(), threading.Barrier(64), []
     for _ in range(barrier.parties):
         stream.put(b"x")
 

@@ -7,14 +7,14 @@ once no lease is stale. A renewal then waits for one blocking call instead of on
 
 Threads pass the gate before each call, subject to a ``ThreadLimit``. Tasks pass it whenever they
 resume, because a handler may block after an ``await``. A pause can make a handler's own timeout
-expire, so the gate closes for tasks only while a lease is stale.
+expire, and it costs throughput, so the gate closes only while a lease is stale. A running thread
+cannot be paused, so the gate also closes for threads while their pool is congested.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Coroutine, Generator
 from functools import partial
 from math import inf
@@ -90,9 +90,10 @@ class Gate:
             self._opened.notify()  # One at a time, so that the gate can close behind a few.
 
     def _is_closed_to_threads(self) -> bool:
-        """Threads that do not compute cannot delay the loop, so they wait only as tasks do."""
         now_s = self.clock_s()
-        return now_s >= self._late_s and (now_s >= self.tasks_until_s or not self._limit.is_idle)
+        return now_s >= self._late_s and (
+            now_s >= self.tasks_until_s or self._limit.is_congested(now_s)
+        )
 
     def pause(self) -> asyncio.Future[None]:
         """Return a future that completes when the gate opens."""
@@ -123,7 +124,7 @@ class Gate:
                 if self.clock_s() < self._late_s:
                     self._limit.on_punctual_loop()
                     continue
-                self._limit.on_late_loop()
+                self._limit.on_late_loop(self.clock_s())
             now_s = self.clock_s()
             for _ in range(_MAX_POLLS):
                 if self._stale_s() > now_s:
@@ -140,7 +141,7 @@ class Gate:
         with self._opened:
             if not self._protected:
                 self._limit.max_calls = inf
-            self._late_s, self._limit.heartbeat_cpu_s = until_s, time.process_time()
+            self._late_s = until_s
             self.threads_until_s = until_s if self._limit.max_calls == inf else -inf
             self._opened.notify()
         paused, self._paused = self._paused, []

@@ -1,7 +1,10 @@
 """Limits the number of running handler threads while they compete for the GIL.
 
-Each thread that computes delays every step of a lease renewal, and adds no throughput. The limit is
-halved when the event loop has to wait for the GIL, and it grows again otherwise.
+Each thread that computes delays every step of a lease renewal, and adds no throughput. The pool is
+congested when the GIL is contended and several calls are slow. The limit then falls by half of the
+slow calls, and it grows again otherwise. A late event loop alone proves nothing, because the
+application or the host can be the cause.
+
 Calls that compute after some I/O look harmless at first, so a large pool starts gradually.
 """
 
@@ -19,8 +22,8 @@ _MANY_STARTS = 100
 """With this many starts per heartbeat, the calls are too short to endanger a lease."""
 _MAX_GIL_WAIT_S = 0.025
 """Five of Python's switch intervals."""
-_IDLE_CPU_S = 0.02
-"""Less CPU time than this cannot have made a heartbeat late."""
+_SLOW_CALL_S = 0.25
+_CHECK_INTERVAL_S = 0.1
 _MIN_CONTENDED_CPU_S = 0.002
 _UNUSED_GROWTH = 0.05
 """A limit that is not reached grows slowly, so that it still applies to the next burst."""
@@ -29,7 +32,7 @@ _UNUSED_GROWTH = 0.05
 class ThreadPool(Protocol):
     @property
     def slots(self) -> Sequence[Any]:
-        """For each thread, an object whose ``call`` is true while it runs a handler."""
+        """For each thread, an object whose ``call`` has the record that it is handling."""
 
 
 class ThreadLimit:
@@ -41,12 +44,8 @@ class ThreadLimit:
         self.starts = 0
         """How often a thread has passed the limit since the last heartbeat."""
         self._was_reduced = False
-        self.heartbeat_cpu_s = time.process_time()
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether the process has hardly computed since the last heartbeat."""
-        return time.process_time() - self.heartbeat_cpu_s < _IDLE_CPU_S
+        self._is_congested = False
+        self._next_check_s = -inf
 
     @property
     def is_reached(self) -> bool:
@@ -58,12 +57,19 @@ class ThreadLimit:
         if self.starts >= _MANY_STARTS and not self._was_reduced:
             self.max_calls = inf
 
-    def on_late_loop(self) -> None:
-        """A loop can be late for other reasons, so measure the wait for the GIL itself."""
-        if self.is_idle:
+    def is_congested(self, now_s: float) -> bool:
+        """The measurement waits for the GIL, so its result is reused for a short time."""
+        if now_s >= self._next_check_s:
+            self._next_check_s = now_s + _CHECK_INTERVAL_S
+            self._is_congested = self._slow_calls(now_s) > _MIN_CALLS and is_gil_contended()
+        return self._is_congested
+
+    def on_late_loop(self, now_s: float) -> None:
+        running, slow = self._running(), self._slow_calls(now_s)
+        if running <= _MIN_CALLS or not is_gil_contended():
             self.on_punctual_loop()
-        elif (running := self._running()) > _MIN_CALLS and gil_wait_s() > _MAX_GIL_WAIT_S:
-            self.max_calls = max(_MIN_CALLS, min(self.max_calls, running) / 2)
+        elif slow > _MIN_CALLS:
+            self.max_calls = max(_MIN_CALLS, min(self.max_calls, running) - slow / 2)
             self._was_reduced, self.starts = True, 0
         else:
             self._grow(is_probing=False)
@@ -83,9 +89,18 @@ class ThreadLimit:
     def _running(self) -> int:
         return sum(bool(slot.call) for pool in self.pools for slot in pool.slots)
 
+    def _slow_calls(self, now_s: float) -> int:
+        calls = [slot.call for pool in self.pools for slot in pool.slots]
+        return sum(call[0].started_s < now_s - _SLOW_CALL_S for call in calls if call)
 
-def gil_wait_s() -> float:
-    """Return 0 if no thread ran meanwhile, because the host then caused the wait."""
-    began_s, cpu_s = time.monotonic(), time.process_time()
-    time.sleep(0.0005)  # Long enough for a waiting thread to take the GIL.
-    return time.monotonic() - began_s if time.process_time() - cpu_s > _MIN_CONTENDED_CPU_S else 0.0
+
+def is_gil_contended() -> bool:
+    """Give up the GIL and measure the wait for it. The wait varies, so it is measured twice."""
+    for _ in range(2):
+        began_s, cpu_s = time.monotonic(), time.process_time()
+        time.sleep(0.0005)  # Long enough for a waiting thread to take the GIL.
+        # If no thread ran meanwhile, the host caused the wait.
+        has_run = time.process_time() - cpu_s > _MIN_CONTENDED_CPU_S
+        if has_run and time.monotonic() - began_s > _MAX_GIL_WAIT_S:
+            return True
+    return False
