@@ -18,6 +18,8 @@ from shardlane_cli.mappings import UNKNOWN
 MAX_LOOP_VALUES = 250_000
 """The number of values that the ``Fn::ForEach`` loops of one template may produce."""
 _NO_VALUE = {"Ref": "AWS::NoValue"}
+_SUBSTITUTED_NAME = re.compile(r"\$\{([\w.]+)\}(?::[^:]+)?")
+"""One reference, optionally followed by a function's alias or version."""
 
 
 class TemplateLoader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]
@@ -103,8 +105,8 @@ class Template:
         match value:
             case {"Ref": str(name)} | {"Fn::GetAtt": str(name) | [str(name), *_]}:
                 pass
-            case {"Fn::Sub": str(text)} if re.fullmatch(r"\$\{[\w.]+\}", text):
-                name = text[2:-1]
+            case {"Fn::Sub": str(text)} if found := _SUBSTITUTED_NAME.fullmatch(text):
+                name = found[1]
         name = name.partition(".")[0]
         return (name, self.resources[name]) if name in self.resources else ("", {})
 

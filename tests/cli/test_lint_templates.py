@@ -263,3 +263,10 @@ def test_a_function_in_a_vpc_gets_a_warning(lint, config, warned):
     resources = {"F": function, "M": mapping(FunctionName={"Ref": "F"}), "S": sam()}
     status, _, remarks = lint(resources, Globals={"Function": {"VpcConfig": config}})
     assert (status, remarks.count("[vpc]")) == (0, 2 * warned)
+
+
+@pytest.mark.parametrize("name", ["${F.Arn}:live", "${F}:${Stage}"])
+def test_a_qualified_name_leads_to_the_function(lint, name):
+    function = resource("Lambda::Function", VpcConfig={"SubnetIds": ["a"]})
+    _, _, remarks = lint({"F": function, "M": mapping(FunctionName={"Fn::Sub": name})})
+    assert "[vpc]" in remarks
