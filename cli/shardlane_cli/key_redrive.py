@@ -142,7 +142,10 @@ class KeyRedrive:
                     yield KeyResult(key, "retried", reason=head.reason, at=position(head))
                 else:
                     pending[hash_] = key
-            self._show_progress()
+            # The consumer cannot take a key before the hold of a process that died has expired.
+            if held := sum(key.is_held(SystemClock.wall_ms()) for key in pending.values()):
+                idle_s = 0
+            self._show_progress(f", {counted(held, 'key')} held by a redrive" if held else "")
         reason = f"no redrive made progress for {MAX_IDLE_S} s; check that the consumer is running"
         yield from (KeyResult(key, "error", reason=reason) for key in pending.values())
 
@@ -153,11 +156,11 @@ class KeyRedrive:
         self._handled += records
         self._show_progress()
 
-    def _show_progress(self) -> None:
+    def _show_progress(self, detail: str = "") -> None:
         if self._done < self._total:
             by_records = 0 < self._handled < self._records
             fraction = self._handled / self._records if by_records else self._done / self._total
-            self._progress.update(self._summary(), fraction)
+            self._progress.update(self._summary() + detail, fraction)
 
     def _summary(self) -> str:
         outcome = "succeeded" if self._given.function or self._given.wait else "scheduled"

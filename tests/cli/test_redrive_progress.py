@@ -88,3 +88,13 @@ def test_waiting_follows_the_consumers_own_redrives(incident):
     assert "alice no longer parked" in output
     assert re.search(r"bob still parked failed at \d+: TypeError", output)
     assert [each.key for each in incident.store.keys(CONSUMER)] == ["bob"]
+
+
+def test_waiting_outlasts_the_hold_of_a_worker_that_died(incident, monkeypatch):
+    monkeypatch.setattr("shardlane_cli.terminal.PROGRESS_INTERVAL_S", 0)
+    incident.store.park_first(key := parked_key(), parked(1, data=b'{"n":1,"cents":1}'))
+    now_ms = round(SystemClock.wall_ms())
+    incident.store.acquire(key, "dead", now_ms, now_ms + 360_000)
+    incident.on_sleep = incident.scheduled_redrive
+    assert "1 key held by a redrive" in incident.run(*REDRIVE, "--wait", lot=WORKER)
+    assert incident.handled == {"alice": [1]}
