@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.order_key import EarlierRecordParked
 from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import key_hash
 from shardlane.parking.table import Table
+from shardlane.tracebacks import reason_of
 from tests.cli.incident import (
     WORKER,
     bad,
@@ -128,6 +130,13 @@ def test_a_key_without_a_failing_record_is_not_reported_as_absent(
     output = incident.run(*command.split(), *selection.split(), status=status)
     assert output.startswith("Omitted 1 key")
     assert "parked for" not in output
+
+
+def test_a_record_that_waits_for_another_key_is_not_skipped(incident):
+    reason = reason_of(EarlierRecordParked("waits for an earlier record"))
+    incident.store.park_first(parked_key("c1#?"), parked(1, "c1#?", reason=reason, data=b"{}"))
+    assert "Omitted 1 key" in incident.run("skip", "--all", "--backup", "b", "--yes", lot=WORKER)
+    assert incident.parked() == {"c1#?": [{}]}
 
 
 def test_a_plan_does_not_announce_a_redrive_that_it_omits(two):

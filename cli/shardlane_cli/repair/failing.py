@@ -15,7 +15,7 @@ from shardlane_cli.terminal import counted, shown_key, wrapped
 
 
 def failing_records(lot: Lot, selection: Selection) -> Iterator[Parked]:
-    """Streams each key's first record, unless it is only waiting for its first attempt."""
+    """Streams each key's first record, unless it is only waiting for an attempt."""
     waiting = 0
     for _, head in _matches(lot, selection):
         if head is not None and has_failed(head):
@@ -24,8 +24,8 @@ def failing_records(lot: Lot, selection: Selection) -> Iterator[Parked]:
             waiting += 1
     if waiting:
         notice = (
-            f"Omitted {counted(waiting, 'key')} whose first record has no stored error. Such a "
-            "record is waiting for a redrive, or crashes the process in each one. To select it, "
+            f"Omitted {counted(waiting, 'key')} without a failing record. The first record is "
+            "waiting for its turn, or crashes the process, which stores no error. To select it, "
             "use `shardlane export --all-records`."
         )
         print(wrapped(notice), file=sys.stderr)

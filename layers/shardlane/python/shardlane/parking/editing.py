@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from shardlane.clock import Clock, SystemClock
 from shardlane.errors import ShardlaneError
+from shardlane.order_key import EarlierRecordParked
 from shardlane.parking.keys import SKEW_MS, UNTRIED, ParkedKey
 from shardlane.parking.lot import BEHIND, OpenLot, ParkingLot
 from shardlane.parking.records import Parked, new_token
@@ -48,7 +49,7 @@ def open_lot(store: ParkingStore, consumer: str, clock: Clock) -> OpenLot:
 
 def has_failed(record: Parked) -> bool:
     """Return whether the record's current payload has failed, rather than only waited."""
-    return record.reason not in (BEHIND, REPLACED)
+    return record.reason.partition(":")[0] not in (BEHIND, REPLACED, EarlierRecordParked.__name__)
 
 
 def record_at(store: ParkingStore, consumer: str, hash_: str, place: str) -> Parked | None:
