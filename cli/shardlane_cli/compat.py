@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import sys
 from typing import Any
 
 from botocore.exceptions import ClientError
@@ -47,11 +48,13 @@ def add_flags(parser: argparse.ArgumentParser, command: str) -> None:
 
 def apply_skip_reason(given: argparse.Namespace) -> None:
     """Translates ``--skip-first --reason TEXT`` to ``--skip-first TEXT``."""
-    if given.reason and given.skip_first == "" and (given.key or given.key_hash):
+    if given.reason and given.skip_first is not None and (given.key or given.key_hash):
         warn_deprecated(
             "shardlane redrive --skip-first --reason", note="use --skip-first REASON instead"
         )
-        given.skip_first, given.reason = given.reason[-1], None
+        if given.skip_first:
+            print("--reason is ignored: with --skip-first, it selects no keys.", file=sys.stderr)
+        given.skip_first, given.reason = given.skip_first or given.reason[-1], None
 
 
 def needs_old_protocol(error: FunctionFailed) -> bool:

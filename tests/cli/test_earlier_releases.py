@@ -125,6 +125,14 @@ def test_a_key_is_repaired_through_an_old_function(old_function, run, dynamodb, 
     assert (old_function.billed, dynamodb.keys(CONSUMER)) == ([2, 3, 4], [])
 
 
+def test_a_reason_beside_the_text_of_skip_first_is_ignored_with_a_notice(function, run, dynamodb):
+    function.deliver("alice", b"{}")
+    with pytest.warns(DeprecationWarning, match="use --skip-first REASON"):
+        result = run("redrive", "--key", "alice", "--skip-first", "test", "--reason", "x", "--yes")
+    assert "--reason is ignored" in result.err
+    assert dynamodb.keys(CONSUMER) == []
+
+
 def test_the_key_stays_held_while_an_old_function_may_still_be_running(function, run, dynamodb):
     def handler(event, context):
         if function.invocations == 1:
