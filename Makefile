@@ -14,7 +14,8 @@ help: ## List the commands
 
 setup: $(INSTALLED) ## Create .venv and install all dependencies
 
-$(INSTALLED): requirements.txt pyproject.toml lab/pyproject.toml
+# The constructs are installed as a copy, so a change to them needs another installation.
+$(INSTALLED): requirements.txt pyproject.toml lab/pyproject.toml $(wildcard stacks/constructs/*.py)
 	@$(PYTHON) tools/check_machine.py
 	@echo "Setting up .venv (once; about a minute) …"
 	@$(PYTHON) -m venv .venv
