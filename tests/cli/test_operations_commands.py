@@ -152,7 +152,10 @@ def test_wrong_arguments_are_named(
         (["redrive", "--all", "--key", "k"], "cannot be combined"),
         (["redrive", "--from-sqs", "q", "--reason", "x"], "cannot be combined"),
         (["redrive", "--key", "a", "--key", "b", "--skip-first", "x"], "use `shardlane skip`"),
-        (["redrive", "--key", "a", "--older-than", "1h", "--skip-first", "y"], "no other selection"),
+        (
+            ["redrive", "--key", "a", "--older-than", "1h", "--skip-first", "y"],
+            "no other selection",
+        ),
         (["redrive", "--older-than", "5"], "followed by s, m, h or d"),
         (["export", "--older-than", "2h", "--newer-than", "1h"], "must be less than"),
         (["skip", "--backup", "b"], "specify --from-file, --key"),
