@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from shardlane import BadEvent, BadRecord
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane_cli.redrive.on_failure import labelled
 from tests.support.entries import entry, sequence
 from tests.support.packed import MAGIC, packed

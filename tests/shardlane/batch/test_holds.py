@@ -372,7 +372,7 @@ def _named_without(**fields):
 
 CONDITIONS = {
     "the hold outlasts an outage": (
-        "shardlane.batch.parking.MAX_OUTAGE_MS",
+        "shardlane.batch.parking.batch.MAX_OUTAGE_MS",
         0,
         test_redrive_does_not_overtake_during_an_outage_with_bisecting,
     ),
@@ -392,7 +392,7 @@ CONDITIONS = {
         test_earlier_part_of_an_aggregate_does_not_end_the_hold,
     ),
     "the record is acknowledged": (
-        "shardlane.batch.acknowledgement._first_repeated",
+        "shardlane.batch.events.acknowledgement._first_repeated",
         lambda response: inf,
         test_record_that_is_delivered_again_does_not_end_the_hold,
     ),

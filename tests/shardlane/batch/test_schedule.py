@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardlane.batch.schedule import Schedule
+from shardlane.batch.scheduling.schedule import Schedule
 
 
 def test_takes_the_lowest_position_whose_key_is_free() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardlane.batch.event import AGGREGATE_BASE64
+from shardlane.batch.events.records import AGGREGATE_BASE64
 from shardlane.formats import aggregate
 from tests.support.packed import (
     MAGIC,

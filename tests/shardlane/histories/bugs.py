@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from shardlane import policy, processor
-from shardlane.batch import executors as workers
-from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.event import EventRecords
-from shardlane.batch.schedule import Schedule
+from shardlane.batch.calls import executors as workers
+from shardlane.batch.calls.dispatch import Dispatcher
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.batch.state import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.formats import aggregate
@@ -133,7 +133,7 @@ def what_cannot_be_parked_counts_as_parked(patch: pytest.MonkeyPatch) -> None:
     def parked(error: Exception) -> Verdict:
         return Verdict(Action.PARK, str(error))
 
-    patch.setattr("shardlane.batch.parking.cannot_park", parked)
+    patch.setattr("shardlane.batch.parking.batch.cannot_park", parked)
 
 
 def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> None:

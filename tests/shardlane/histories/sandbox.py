@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from shardlane import KeyedBatchProcessor
+from shardlane.batch.deadline.watchdog import lead_s
 from shardlane.batch.host import Host
-from shardlane.batch.recovery.watchdog import lead_s
 from shardlane_lab.virtual_time import EPOCH_MS, VirtualTimeLoop
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
-from shardlane.batch.dispatch import Dispatcher
+from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.handling import credit, settlement
 from shardlane.handling.settlement import Settlement
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
@@ -438,7 +438,7 @@ def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
 
 
 def who_overran_is_always_parked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("shardlane.batch.budget.FAIR_SHARE", 0.0)
+    patch.setattr("shardlane.batch.deadline.budget.FAIR_SHARE", 0.0)
 
 
 def with_memory(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardlane import ParkingLot, Record, SettingsError
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane.parking.records import UNKNOWN, parked_of, place_of
 from shardlane.parking.stores import (
     MemoryParkingStore,

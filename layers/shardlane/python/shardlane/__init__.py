@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from shardlane.backoff import Backoff as Backoff
-    from shardlane.batch.event import is_redrive as is_redrive
+    from shardlane.batch.events.records import is_redrive as is_redrive
     from shardlane.environment import failure_policy as failure_policy
     from shardlane.errors import BadEvent as BadEvent
     from shardlane.errors import BadRecord as BadRecord
@@ -46,7 +46,7 @@ _HOMES = {
     ),
     "parking.lot": ("ParkingLot",),
     "environment": ("failure_policy",),
-    "batch.event": ("is_redrive",),
+    "batch.events.records": ("is_redrive",),
     "outage": ("Outage",),
     "backoff": ("Backoff",),
     "policy": ("Drop", "FailurePolicy", "Park", "PartialFailure"),

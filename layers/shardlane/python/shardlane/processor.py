@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
 from shardlane.batch.advice import DEFAULT_WORKERS, Advice
-from shardlane.batch.bulk import MAX_BULK_SIZE
+from shardlane.batch.calls.executors import MAX_WORKERS
 from shardlane.batch.entrypoint import Entrypoint, FunctionCall
-from shardlane.batch.event import EventRecords, asks_for_redrive
-from shardlane.batch.executors import MAX_WORKERS
+from shardlane.batch.events.records import EventRecords, asks_for_redrive
+from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.host import Host
 from shardlane.batch.powertools import HookLogger, PerThread, per_thread
 from shardlane.batch.redrive.start import Redrives
 from shardlane.batch.runner import Runner
-from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.scheduling.bulk import MAX_BULK_SIZE
 from shardlane.clock import Clock, SystemClock
 from shardlane.environment import policies_of
 from shardlane.errors import BadEvent, ShardlaneError
@@ -34,9 +34,9 @@ from shardlane.telemetry import BatchMetrics, log_outcome, log_recovered
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
+    from shardlane.batch.redrive.batch import RedriveBatch
     from shardlane.batch.redrive.claim_events import Results
     from shardlane.batch.redrive.replay import Replay
-    from shardlane.batch.redrive_batch import RedriveBatch
     from shardlane.batch.state import Batch
     from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive.run import Redrive

@@ -4,12 +4,12 @@ import os
 import subprocess
 import sys
 
-from shardlane.batch.recovery.watchdog import EXIT_STATUS
+from shardlane.batch.deadline.watchdog import EXIT_STATUS
 
 FUNCTION = """
 import asyncio, re, sys, time, types
 from shardlane import FailurePolicy, KeyedBatchProcessor
-from shardlane.batch.recovery import watchdog
+from shardlane.batch.deadline import watchdog
 from tests.support.entries import event_of
 
 def sleeping(record):

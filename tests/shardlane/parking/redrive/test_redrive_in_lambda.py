@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shardlane.batch.recovery.watchdog import EXIT_STATUS
+from shardlane.batch.deadline.watchdog import EXIT_STATUS
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import CONSUMER
 from tests.shardlane.parking.redrive.test_redrive import Billing

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from shardlane.batch.budget import Budget
-from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.event import EventRecords
-from shardlane.batch.executors import run_on_loop
-from shardlane.batch.failures import Failures
+from shardlane.batch.calls.dispatch import Dispatcher
+from shardlane.batch.calls.executors import run_on_loop
+from shardlane.batch.calls.failures import Failures
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.overrun import Interrupt
+from shardlane.batch.events.records import EventRecords
 from shardlane.batch.invocation import HandlerState, Invocation
-from shardlane.batch.overrun import Interrupt
-from shardlane.batch.parking import BatchParking
+from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock, deadline_of
 from shardlane.handling.calls import Call

@@ -8,9 +8,9 @@ from functools import wraps
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.event import is_redrive
-from shardlane.batch.holds import HoldReleases
-from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.events.records import is_redrive
+from shardlane.batch.events.source import SourceEvent
+from shardlane.batch.parking.holds import HoldReleases
 from shardlane.errors import SettingsError, ShardlaneError
 from shardlane.handling.calls import is_async
 from shardlane.support.validation import check_callable, invalid
@@ -143,7 +143,7 @@ class Entrypoint:
         batches = [each.batch for each in call.processed if each.batch is not None]
         is_reported = isinstance(response, dict) and response.get("batchItemFailures")
         if is_reported or not all(each.is_settled for each in call.processed):
-            from shardlane.batch.acknowledgement import Acknowledgement
+            from shardlane.batch.events.acknowledgement import Acknowledgement
 
             acknowledgement = Acknowledgement(response, call.processed)
             if call.source.is_from_stream:

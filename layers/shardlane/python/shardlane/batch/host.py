@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.executors import KeptLoop
-from shardlane.batch.overrun import CreateWatch
+from shardlane.batch.calls.executors import KeptLoop
+from shardlane.batch.deadline.overrun import CreateWatch
+from shardlane.batch.deadline.watchdog import Watch
 from shardlane.batch.recovery.note_stores import FileNotes, NoteStore
-from shardlane.batch.recovery.watchdog import Watch
 
 if TYPE_CHECKING:
     from shardlane.parking.redrive.requests import Overlap

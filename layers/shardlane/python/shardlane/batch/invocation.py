@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from typing import Any
 
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane.clock import remaining_ms
 from shardlane.handling.rules import DropLimit
 from shardlane.record import stream_order

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from shardlane.batch.bulk import BulkCalls, BulkPlan
 from shardlane.batch.recovery.hangs import HungRecord
+from shardlane.batch.scheduling.bulk import BulkCalls, BulkPlan
 from shardlane.errors import HandlerTimeout
 
 

@@ -11,23 +11,23 @@ from functools import partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch import order_keys
-from shardlane.batch.budget import Budget
-from shardlane.batch.bulk import BulkCalls
-from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.event import EventRecords
-from shardlane.batch.executors import run_on_loop, run_on_threads, run_sequentially
-from shardlane.batch.failures import Failures
+from shardlane.batch.calls.dispatch import Dispatcher
+from shardlane.batch.calls.executors import run_on_loop, run_on_threads, run_sequentially
+from shardlane.batch.calls.failures import Failures
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.overrun import EndProcess, Interrupt, Overrun
+from shardlane.batch.deadline.timeouts import report_batch, report_function, report_redrive
+from shardlane.batch.events import order_keys
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.host import Host
 from shardlane.batch.invocation import HandlerState, Invocation, invocation_of
-from shardlane.batch.overrun import EndProcess, Interrupt, Overrun
-from shardlane.batch.parking import BatchParking, watch_for_crashes
+from shardlane.batch.parking.batch import BatchParking, watch_for_crashes
 from shardlane.batch.recovery.note_stores import MemoryNotes, TableNotes
 from shardlane.batch.recovery.notes import Notebook
 from shardlane.batch.recovery.resume import Recovery
-from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.scheduling.bulk import BulkCalls
 from shardlane.batch.state import Batch
-from shardlane.batch.timeouts import report_batch, report_function, report_redrive
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import SettingsError
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
@@ -40,7 +40,7 @@ from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
 from shardlane.support.validation import check_choice
 
 if TYPE_CHECKING:
-    from shardlane.batch.redrive_batch import RedriveBatch
+    from shardlane.batch.redrive.batch import RedriveBatch
     from shardlane.parking.lot import OpenLot
     from shardlane.parking.redrive.run import Redrive
     from shardlane.record import Model
@@ -171,7 +171,7 @@ class Runner:
         source: SourceEvent | None = None,
     ) -> RedriveBatch:
         """Process records from the parking lot."""
-        from shardlane.batch.redrive_batch import RedriveBatch, RedriveFailures
+        from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
 
         records, overrun, keys = EventRecords.of(claimed), self._overrun(context), None
         is_first = overrun.is_first(records.sequence_numbers, redrive_event=source)

@@ -14,15 +14,15 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from shardlane.batch.budget import Budget
-from shardlane.batch.bulk import BulkCalls
-from shardlane.batch.event import EventRecords
-from shardlane.batch.order_keys import OrderKeys
-from shardlane.batch.picker import Picker
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.events.order_keys import OrderKeys
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.plan import DeliveryPlan, RunningCall, Snapshot
 from shardlane.batch.recovery.hangs import HungRecord
-from shardlane.batch.results import Attempts, Results
-from shardlane.batch.source_event import SourceEvent
+from shardlane.batch.scheduling.bulk import BulkCalls
+from shardlane.batch.scheduling.picker import Picker
+from shardlane.batch.scheduling.results import Attempts, Results
 from shardlane.handling.settlement import Settlement
 from shardlane.handling.tracebacks import stack_of, stack_of_error
 from shardlane.outcome import BatchOutcome

@@ -27,10 +27,10 @@ _MAX_EXCEPTIONS = 5
 _MAX_VALIDATION_ERRORS = 3
 _MAX_FRAMES = 20
 _COLLECTOR_LOCK = threading.Lock()
-_SIGNALS = "shardlane.batch.recovery.timer"
+_SIGNALS = "shardlane.batch.deadline.timer"
 _HANDLER_CALLERS = (
     "shardlane.handling.calls",
-    "shardlane.batch.executors",
+    "shardlane.batch.calls.executors",
     "shardlane.consumer.supervision.gate",
 )
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from shardlane.batch.budget import Budget
+from shardlane.batch.deadline.budget import Budget
 from shardlane.clock import WHOLE_SHARE
 from shardlane.errors import HandlerTimeout
 from shardlane.policy import Action, Policies

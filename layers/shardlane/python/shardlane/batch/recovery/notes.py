@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, TypedDict
 
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane.batch.recovery.hangs import Evidence, HungRecord
 from shardlane.batch.recovery.note_stores import NoteStore
 from shardlane.clock import Clock

@@ -11,11 +11,11 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from typing import NamedTuple
 
-from shardlane.batch.bulk import BulkPlan, Search, divide
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane.batch.plan import DeliveryPlan, Snapshot
 from shardlane.batch.recovery.hangs import Facts, HungRecord, after_timeout
 from shardlane.batch.recovery.notes import Entry, checksum, decode_hang, encode_hang
+from shardlane.batch.scheduling.bulk import BulkPlan, Search, divide
 from shardlane.handling.rules import PROBE_AFTER_S
 
 MAX_PARTS = 32

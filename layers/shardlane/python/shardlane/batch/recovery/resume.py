@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from shardlane.batch.budget import Budget
-from shardlane.batch.event import EventRecords
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.events.records import EventRecords
 from shardlane.batch.plan import DeliveryPlan, Snapshot
 from shardlane.batch.recovery.hangs import facts_of
 from shardlane.batch.recovery.notes import Entry, Notebook

@@ -7,8 +7,8 @@ import json
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 
-from shardlane.batch.event import marker_of
-from shardlane.batch.source_event import SOURCE, with_kinesis
+from shardlane.batch.events.records import marker_of
+from shardlane.batch.events.source import SOURCE, with_kinesis
 from shardlane.policy import Drop
 from shardlane.record import Record, stream_order
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.event import AGGREGATE_BASE64, EventRecords, marker_of
+from shardlane.batch.events.records import AGGREGATE_BASE64, EventRecords, marker_of
+from shardlane.batch.events.source import SOURCE, data_of, with_kinesis
 from shardlane.batch.redrive.claim_events import Results, events_of, is_settled
-from shardlane.batch.source_event import SOURCE, data_of, with_kinesis
 from shardlane.parking.redrive.hold import FunctionError
 from shardlane.policy import Action, Policies
 from shardlane.record import OURS, Record, stream_order

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, nullcontext
 from math import isinf
 from typing import Final
 
+from shardlane.batch.deadline.timer import Timer
 from shardlane.batch.invocation import Invocation
-from shardlane.batch.recovery.timer import Timer
 from shardlane.clock import Clock, Deadline
 
 CALL_VARIATION = 1.25

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from shardlane.batch.budget import Budget
-from shardlane.batch.event import EventRecords
-from shardlane.batch.schedule import Schedule
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import Failure
 from shardlane.policy import Action, Drop, Verdict

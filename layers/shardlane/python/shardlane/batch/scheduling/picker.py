@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from shardlane.batch.bulk import BulkCalls
-from shardlane.batch.canaries import Canaries
 from shardlane.batch.plan import DeliveryPlan
-from shardlane.batch.results import Results
-from shardlane.batch.resumed import Resumed
+from shardlane.batch.recovery.resumed import Resumed
+from shardlane.batch.scheduling.bulk import BulkCalls
+from shardlane.batch.scheduling.canaries import Canaries
+from shardlane.batch.scheduling.results import Results
 
 
 class Picker:

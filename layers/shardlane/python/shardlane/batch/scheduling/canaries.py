@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from shardlane.batch.results import Results
+from shardlane.batch.scheduling.results import Results
 from shardlane.policy import Verdict
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
-from shardlane.batch.event import EventRecords, marker_of
+from shardlane.batch.events.records import EventRecords, marker_of
 from shardlane.errors import BadRecord
 from shardlane.record import OURS, RawRecord, Record
 

@@ -8,8 +8,8 @@ from heapq import heappop, heappush
 from itertools import chain, takewhile
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from shardlane.batch.event import EventRecords
-from shardlane.batch.schedule import Schedule
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.errors import BadRecord, StoreUnavailable
 from shardlane.handling.settlement import Settlement
 from shardlane.handling.tracebacks import reason_of

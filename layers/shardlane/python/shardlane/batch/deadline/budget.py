@@ -1,7 +1,7 @@
 """How much of the invocation's time is left for the calls of a batch."""
 
+from shardlane.batch.deadline.overrun import Overrun
 from shardlane.batch.invocation import HandlerState
-from shardlane.batch.overrun import Overrun
 from shardlane.clock import FAIR_SHARE, WHOLE_SHARE
 
 

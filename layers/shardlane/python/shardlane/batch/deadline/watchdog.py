@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from shardlane.batch.recovery.timer import Alarm
+from shardlane.batch.deadline.timer import Alarm
 
 MIN_LEAD_S, MAX_LEAD_S = 0.25, 2.5
 """Running calls are reported a twentieth of the time before the timeout, within these bounds."""

@@ -5,10 +5,10 @@ A healthy batch has no plan, and does not use this module.
 
 from __future__ import annotations
 
-from shardlane.batch.canaries import Canaries
 from shardlane.batch.plan import DeliveryPlan
 from shardlane.batch.recovery.hangs import Evidence, Facts, HungRecord, Step, facts_of, next_step
-from shardlane.batch.results import Results
+from shardlane.batch.scheduling.canaries import Canaries
+from shardlane.batch.scheduling.results import Results
 from shardlane.handling.credit import MAX_INTERVAL_S
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from shardlane.batch.invocation import Invocation
-from shardlane.batch.parking import BatchParking
+from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.recovery.resume import Recovery
 from shardlane.batch.state import Batch
 from shardlane.errors import HandlerTimeout

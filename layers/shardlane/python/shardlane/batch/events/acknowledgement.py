@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.event import EventRecords
+from shardlane.batch.events.records import EventRecords
 from shardlane.errors import ShardlaneError
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from functools import cached_property
 from math import isinf
 from typing import TYPE_CHECKING
 
-from shardlane.batch.event import EventRecords, marker_of
-from shardlane.batch.results import Attempts
+from shardlane.batch.events.records import EventRecords, marker_of
+from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock
 from shardlane.errors import ParkingError, ProcessCrashed
@@ -17,7 +17,7 @@ from shardlane.policy import Action, Verdict
 from shardlane.record import Record
 
 if TYPE_CHECKING:
-    from shardlane.batch.unkeyed_holds import UnkeyedHolds
+    from shardlane.batch.parking.unkeyed_holds import UnkeyedHolds
 
 _WHOLE_AGGREGATE = 999_999_999
 """A sub-sequence number that no real record has."""
@@ -155,7 +155,7 @@ class BatchParking:
 
     @cached_property
     def _unkeyed_holds(self) -> UnkeyedHolds:
-        from shardlane.batch.unkeyed_holds import UnkeyedHolds
+        from shardlane.batch.parking.unkeyed_holds import UnkeyedHolds
 
         return UnkeyedHolds(self.batch, self.to_park)
 

@@ -16,8 +16,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from shardlane.batch.dispatch import Dispatcher
-from shardlane.batch.recovery.timer import HandlerInterrupted, Timer
+from shardlane.batch.calls.dispatch import Dispatcher
+from shardlane.batch.deadline.timer import HandlerInterrupted, Timer
 from shardlane.batch.state import Batch, FastPath
 from shardlane.errors import BadRecord, ShardlaneError
 from shardlane.handling.calls import Call, current_trace, failure, finished

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.budget import Budget
-from shardlane.batch.event import EventRecords
-from shardlane.batch.failures import Failures
-from shardlane.batch.parking import BatchParking
+from shardlane.batch.calls.failures import Failures
+from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.plan import RunningCall
 from shardlane.batch.state import Batch
 from shardlane.errors import HandlerTimeout

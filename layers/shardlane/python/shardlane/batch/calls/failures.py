@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from math import inf
 
-from shardlane.batch.parking import BatchParking
+from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.plan import RunningCall
-from shardlane.batch.results import Attempts
+from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
 from shardlane.clock import epoch_ms
 from shardlane.handling.rules import Remedy, after_failed_call

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from shardlane.batch.failures import Failures
-from shardlane.batch.parking import cannot_park
+from shardlane.batch.calls.failures import Failures
+from shardlane.batch.parking.batch import cannot_park
 from shardlane.batch.state import Batch
 from shardlane.errors import BadRecord, ParkingError
 from shardlane.handling.rules import PartialResult, partial_result

@@ -1,0 +1,1 @@
+"""Calls the handler, and applies the failure rules to what it raises."""

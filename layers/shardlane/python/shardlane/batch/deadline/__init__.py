@@ -1,0 +1,1 @@
+"""Keeps a batch within its invocation's timeout."""

@@ -1,0 +1,1 @@
+"""Reads Lambda's event, and checks the function's response against it."""
