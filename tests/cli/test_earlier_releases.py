@@ -42,6 +42,11 @@ from shardlane_cli.journal import Journal
 from shardlane_cli.on_failure import resend
 resend(message, entries, lambda entry: "", Journal(path))
 """,
+    "0350137": """
+from shardlane_cli.redrive.journal import Journal
+from shardlane_cli.redrive.on_failure import resend
+resend(message, entries, lambda entry: "", Journal(path))
+""",
 }
 FUNCTION = f"""
 import json, sys

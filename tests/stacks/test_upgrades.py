@@ -39,6 +39,7 @@ STAGES = {
     "1c19683": SINGLE_STACK,
     "7946ff8": SINGLE_STACK,
     "6ae4556": without_worker_settings("handler_timeout_s"),
+    "0350137": without_worker_settings(),
 }
 VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
 """Any change to these creates a new version."""
@@ -109,7 +110,12 @@ def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
 
 @pytest.mark.parametrize(
     ("release", "expected"),
-    [("1c19683", {"AWS::CloudWatch::Dashboard"}), ("7946ff8", set()), ("6ae4556", set())],
+    [
+        ("1c19683", {"AWS::CloudWatch::Dashboard"}),
+        ("7946ff8", set()),
+        ("6ae4556", set()),
+        ("0350137", set()),
+    ],
 )
 def test_a_single_stack_stage_replaces_at_most_its_dashboard(
     released, otherwise, release, expected

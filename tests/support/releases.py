@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("1cff22f", "1c19683", "7946ff8", "6ae4556")
+FORMATS = ("1cff22f", "1c19683", "7946ff8", "6ae4556")
+"""The releases that introduced a stored format."""
+RELEASES = (*FORMATS, "0350137")
 
 
 def checkout(release):

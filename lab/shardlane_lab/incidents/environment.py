@@ -11,11 +11,17 @@ import asyncio
 import heapq
 import selectors
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from bisect import insort
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
+from operator import itemgetter
 from queue import SimpleQueue
 from typing import Any, NoReturn
 
+from shardlane.batch.deadline.watchdog import lead_s
+from shardlane.batch.host import Host
+from shardlane.batch.recovery.note_stores import MemoryNotes
 from shardlane.clock import Clock
 from shardlane_lab.virtual_time import EPOCH_MS, Deadlock
 
@@ -56,6 +62,7 @@ class ExecutionEnvironment:
         self._timeout_s = timeout_s
         self._is_overlapping = False
         self._cpu_s = 0.0
+        self._watches: list[tuple[float, Callable[[], None]]] = []
         self._now_s = self._resumed_s = self._deadline_s = asyncio.get_running_loop().time()
         self._paused: SimpleQueue[None] = SimpleQueue()
         self._resumed: SimpleQueue[None] = SimpleQueue()
@@ -71,9 +78,31 @@ class ExecutionEnvironment:
 
     def sleep_s(self, seconds: float) -> None:
         """Use virtual time. Every effect does this first, so a dead process has no effects."""
+        end_s = self._now_s + seconds
+        while self._watches and self._watches[0][0] <= end_s:
+            due_s, report = self._watches.pop(0)
+            self._sleep_until(due_s)
+            report()
+        self._sleep_until(end_s)
+
+    @contextmanager
+    def watch(self, left_s: float, report: Callable[[], None], **_: object) -> Iterator[None]:
+        """Call ``report`` shortly before the timeout, as the processor's watchdog does."""
+        watch = (self._now_s + left_s - lead_s(left_s), report)
+        insort(self._watches, watch, key=itemgetter(0))
+        try:
+            yield
+        finally:
+            self._watches = [each for each in self._watches if each is not watch]
+
+    def host(self) -> Host:
+        """Return the host of a processor that runs here, with Lambda's timeout handling."""
+        return Host(self.run, self.watch, MemoryNotes(), self.overlap, has_runtime=lambda: True)
+
+    def _sleep_until(self, end_s: float) -> None:
         if not self.is_alive:
             self.kill()
-        self._now_s = min(self._now_s + seconds, self._deadline_s)
+        self._now_s = min(max(self._now_s, end_s), self._deadline_s)
         if self._now_s - self._resumed_s >= SLICE_S and not self._is_overlapping:
             self._paused.put(None)
             self._resumed.get()

@@ -196,7 +196,7 @@ class Simulation:
 
         class Simulated(KeyedBatchProcessor):
             def _host(self) -> Host:
-                return Host(run_async=environment.run, overlap=environment.overlap)
+                return environment.host()
 
         processor = Simulated(
             on_failure=consumer.on_failure(ParkingLot(consumer=CONSUMER, store=store)),

@@ -19,6 +19,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 import shardlane
 from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.consumer import by_key, workers
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.sim.stage import Stage, play
 from tests.support.entries import Context, event_of, reported
@@ -45,29 +46,43 @@ def noted(entered: dict[str, None]) -> Iterator[None]:
         threading.setprofile(None)
 
 
-def in_lambda(processor: KeyedBatchProcessor, poison: str) -> dict[str, None]:
+def in_lambda(poison: str, *, redrives: bool = False) -> dict[str, None]:
+    """Follow the recommended setup: ``entrypoint``, ``park`` and Lambda's timeout handling."""
+    store, failing = MemoryParkingStore(), {poison}
+    lot = ParkingLot(consumer="billing", store=store)
+    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot, backoff=Backoff(0, 1, 0)))
+
     def handler(record: Record) -> None:
-        if record.partition_key == poison:
+        if record.partition_key in failing:
             raise RuntimeError("boom")
 
-    context: Any = Context()
+    @processor.entrypoint
+    def lambda_handler(event: Any, context: Any) -> Any:
+        return process_partial_response(event, handler, processor, context)
+
     entered: dict[str, None] = {}
     with noted(entered):
-        response = process_partial_response(
-            event=event_of("abab"), record_handler=handler, processor=processor, context=context
-        )
-    assert reported(response) is None
+        assert reported(lambda_handler(event_of("abab"), Context(900_000))) is None
+    assert len(store.keys("billing", 10)) == bool(poison)
+    if redrives:
+        failing.clear()
+        entered.clear()
+        with noted(entered):
+            lambda_handler(redrive_event(), Context(900_000))
+        assert not store.keys("billing", 10)
     return entered
 
 
 def one_that_goes_well() -> dict[str, None]:
-    return in_lambda(KeyedBatchProcessor(), "")
+    return in_lambda("")
 
 
 def one_that_is_parked() -> dict[str, None]:
-    lot = ParkingLot(consumer="billing", store=MemoryParkingStore())
-    policy = FailurePolicy.park(lot, attempts=2, backoff=Backoff(0, 1, 0))
-    return in_lambda(KeyedBatchProcessor(workers=4, on_failure=policy), "b")
+    return in_lambda("b")
+
+
+def one_that_is_redriven() -> dict[str, None]:
+    return in_lambda("b", redrives=True)
 
 
 def one_in_a_worker() -> dict[str, None]:
@@ -91,12 +106,15 @@ def one_in_a_worker() -> dict[str, None]:
     [
         ("## A record in Lambda", one_that_goes_well),
         ("### If its handler fails", one_that_is_parked),
+        ("### When it is redriven", one_that_is_redriven),
         ("## A record in a worker", one_in_a_worker),
     ],
 )
 def test_a_record_runs_through_the_functions_that_the_tour_names(
-    heading: str, follow: Callable[[], dict[str, None]]
+    heading: str, follow: Callable[[], dict[str, None]], monkeypatch, tmp_path
 ) -> None:
+    monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "unused")
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     follow()  # what is imported when it is first needed is imported now
     entered = list(follow())
     part = TOUR.read_text("utf-8").partition(f"\n{heading}\n")[2].partition("\n#")[0]

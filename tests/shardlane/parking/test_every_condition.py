@@ -16,7 +16,7 @@ from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.records import Parked
-from shardlane.parking.redrive import hold, selection
+from shardlane.parking.redrive import early, hold, selection
 from shardlane.parking.redrive import timer as redrive_time
 from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import First, MemoryParkingStore, Tries
@@ -687,8 +687,8 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         rules.test_the_sweep_reaches_every_key_without_hints,
     ),
     "a success has similar keys tried early": (
-        ParkedKey,
-        "may_retry_early",
+        early.EarlyRetries,
+        "_evidence",
         _no,
         rules.test_one_success_recovers_its_error_class_over_several_runs,
     ),

@@ -21,10 +21,10 @@ from tests.shardlane.parking.released_code import (
     released_store,
 )
 from tests.support.entries import Context, entry
-from tests.support.releases import RELEASES
+from tests.support.releases import FORMATS, RELEASES
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", FORMATS)
 def test_every_stored_record_comes_back_in_order(release, dynamodb):
     expected, seen = load_table(release, dynamodb), []
     billing = Billing(dynamodb, broken)

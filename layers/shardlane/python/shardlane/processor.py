@@ -13,11 +13,11 @@ from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, Eve
 from shardlane.batch.advice import DEFAULT_WORKERS, Advice
 from shardlane.batch.calls.executors import MAX_WORKERS
 from shardlane.batch.entrypoint import Entrypoint, FunctionCall
-from shardlane.batch.events.records import EventRecords, asks_for_redrive
+from shardlane.batch.events.records import asks_for_redrive
 from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.host import Host
 from shardlane.batch.powertools import HookLogger, PerThread, per_thread
-from shardlane.batch.redrive.start import Redrives
+from shardlane.batch.redrive.loop import Redrives
 from shardlane.batch.runner import Runner
 from shardlane.batch.scheduling.bulk import MAX_BULK_SIZE
 from shardlane.clock import Clock, SystemClock
@@ -29,14 +29,13 @@ from shardlane.outcome import BatchOutcome
 from shardlane.policy import OnFailure
 from shardlane.record import RawRecord, Record, powertools_classes
 from shardlane.support.validation import check_integer, check_number, env_flag, invalid
-from shardlane.telemetry import BatchMetrics, log_outcome, log_recovered
+from shardlane.telemetry import BatchMetrics, log_outcome
 
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
-    from shardlane.batch.redrive.batch import RedriveBatch
     from shardlane.batch.redrive.claim_events import Results
-    from shardlane.batch.redrive.replay import Replay
+    from shardlane.batch.redrive.parked_records import ParkedRecords
     from shardlane.batch.state import Batch
     from shardlane.parking.lot import ParkingLot
     from shardlane.parking.redrive.run import Redrive
@@ -155,7 +154,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         self.logger: Any = None if logger is None else HookLogger(logger)
         self._log_keys = log_keys
         self._advice = Advice(self._failure_logger, workers, on_failure)
-        self._redrives = Redrives(self._runner, self._failure_logger, lambda: self.metrics)
+        self._redrives = Redrives(self._runner, lambda: self.metrics)
         self._entrypoint = Entrypoint(
             self._runner, self._redrives, self._local, self._failure_logger
         )
@@ -211,19 +210,19 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         call = self._entrypoint.call_of(invocation.records)
         if call is not None and invocation.lambda_context is None:
             invocation.lambda_context = call.context
+        entries, context = invocation.records, invocation.lambda_context
         if call is not None and call.replay is not None:
-            self._process_replay(invocation.records, call.replay, call.source)
-        elif asks_for_redrive(invocation.records):
-            run = self._redrives.open(invocation.records, invocation.lambda_context)
-            invocation.outcome = _NO_BATCH
-            invocation.batch_response = self._process_claims(run)
+            self._parked_records().process_replay(entries, call.replay, call.source)
+        elif asks_for_redrive(entries):
+            response = self._redrives.on_request(entries, context, self._process_claim)
+            invocation.outcome, invocation.batch_response = _NO_BATCH, response
         elif call is not None:
-            self._process_in_call(invocation.records, call)
+            self._process_in_call(entries, call)
         else:
-            batch = self._process_batch(invocation.records, None)
+            batch = self._process_batch(entries, None)
             if invocation.is_settled:
-                context, started_s = invocation.lambda_context, batch.deadline.start_s
-                self._redrives.drain(batch, context, self._process_claims, started_s)
+                started_s = batch.deadline.start_s
+                self._redrives.after_batch(batch, context, self._process_claim, started_s)
         return invocation.results
 
     def async_process(self) -> list[tuple[Any, ...]]:
@@ -292,41 +291,13 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     # --- records from the parking lot -----------------------------------------------------------
 
-    def _process_replay(
-        self, entries: list[RawRecord], replay: Replay, source: SourceEvent
-    ) -> None:
-        selected = replay.select(EventRecords(entries))
-        attempted: Results = {}
-        try:
-            batch = self._process_parked([record for _, record in selected], replay.run, source)
-            attempted = batch.attempted()
-        finally:  # If the function catches an error, the records count as not started.
-            replay.add_results([index for index, _ in selected], attempted, self._runner.policies)
+    def _parked_records(self) -> ParkedRecords:
+        from shardlane.batch.redrive.parked_records import ParkedRecords
 
-    def _process_claims(self, run: Redrive) -> dict[str, Any]:
-        """Without ``entrypoint``, commit each claim as soon as its handlers have returned."""
-        from shardlane.batch.redrive.claim_events import events_of
+        return ParkedRecords(self._runner, self._local.invocation, self, self._redrives.batch_size)
 
-        while claimed := run.claim():
-            results: Results = {}
-            for indexes in events_of(claimed, results, self._redrives.batch_size, run.may_start):
-                batch = self._process_parked([claimed[index] for index in indexes], run)
-                results |= {indexes[at]: error for at, error in batch.attempted().items()}
-            run.commit(results)
-        return run.close()
-
-    def _process_parked(
-        self, records: list[Record], run: Redrive, source: SourceEvent | None = None
-    ) -> RedriveBatch:
-        invocation = self._local.invocation
-        handler, context = invocation.handler, invocation.lambda_context
-        batch = self._runner.run_redriven(records, handler, context, run, source)
-        outcome = batch.outcome()
-        log_recovered(self._failure_logger, outcome)
-        if source is not None:
-            invocation.outcome = outcome._replace(first_unsettled=None)
-        invocation.add(batch, outcome, self)
-        return batch
+    def _process_claim(self, claimed: list[Record], run: Redrive) -> Results:
+        return self._parked_records().process_claim(claimed, run)
 
     # --- required by Powertools' base class -----------------------------------------------------
 

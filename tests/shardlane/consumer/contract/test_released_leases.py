@@ -8,7 +8,7 @@ import boto3
 import pytest
 
 from shardlane.consumer import DynamoDBLeaseStore, Subscription
-from tests.support.releases import RELEASES
+from tests.support.releases import FORMATS
 
 RELEASED = Path(__file__).parents[3] / "support/released"
 REGION = "us-east-1"
@@ -46,7 +46,7 @@ class StreamAround:
 
 
 @pytest.mark.parametrize("direct", [True, False])
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", FORMATS)
 def test_each_shard_resumes_after_its_checkpoint(release, direct):
     rows = json.loads((RELEASED / f"stored-{release}.json").read_text())["lease_table"]
     client, table = boto3.client("dynamodb", region_name=REGION), f"leases-{release}-{direct}"

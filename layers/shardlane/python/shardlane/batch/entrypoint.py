@@ -17,12 +17,13 @@ from shardlane.support.validation import check_callable, invalid
 
 if TYPE_CHECKING:
     from shardlane.batch.powertools import PerThread, Processed
+    from shardlane.batch.redrive.claim_events import Results
+    from shardlane.batch.redrive.loop import Redrives, Send
     from shardlane.batch.redrive.replay import Replay
-    from shardlane.batch.redrive.start import Redrives
     from shardlane.batch.runner import Runner
     from shardlane.parking.redrive.run import Redrive
     from shardlane.policy import ParkingLotLike
-    from shardlane.record import RawRecord
+    from shardlane.record import RawRecord, Record
     from shardlane.telemetry import FailureLogger
 
 _LOT_ATTRIBUTE = "_shardlane_lot"
@@ -100,8 +101,8 @@ class Entrypoint:
                     if inner_lot and not self._lot:
                         return bound(event, context)
                     self._holds.before_redrive(context)
-                    run = self._redrives.open(event["Records"], context)
-                    return self._replay(run, bound, context, is_first_call=True)
+                    send = self._sender(bound, context, is_first_call=True)
+                    return self._redrives.on_request(event["Records"], context, send)
                 if _calls.get() and self._is_stacked(event, context):
                     return bound(event, context)
                 return self._deliver(bound, event, context)
@@ -156,25 +157,18 @@ class Entrypoint:
                     raise
             self._holds.after_delivery(batches, acknowledgement.first_repeated)
             return response
-
-        def replay(run: Redrive) -> None:
-            with self._local.preserved():
-                self._replay(run, function, context, is_first_call=False)
-
         self._holds.after_delivery(batches, inf)
         for batch in batches:
-            self._redrives.drain(batch, context, replay, started_s, any_stream=True)
+            if batch.settlement.drain_quotas():
+                send = self._sender(function, context, is_first_call=False)
+                with self._local.preserved():
+                    self._redrives.after_batch(batch, context, send, started_s, has_entrypoint=True)
         return response
 
-    def _replay(
-        self,
-        run: Redrive,
-        function: Callable[[Any, Any], Any],
-        context: Any,
-        *,
-        is_first_call: bool,
-    ) -> dict[str, Any]:
-        """Send each claim through the decorated function, and commit after it returns."""
+    def _sender(
+        self, function: Callable[[Any, Any], Any], context: Any, *, is_first_call: bool
+    ) -> Send:
+        """Return the step that sends a claim through the decorated function."""
         from shardlane.batch.redrive.contexts import contexts_of
         from shardlane.batch.redrive.replay import ClaimSender
 
@@ -183,7 +177,7 @@ class Entrypoint:
         def invoke(replay: Replay) -> Any:
             return FunctionCall(self, replay.event(), next(contexts), replay).run(function)
 
-        while claimed := run.claim():
-            sender = ClaimSender(claimed, invoke, run)
-            run.commit(sender.send_all(self._redrives.batch_size))
-        return run.close()
+        def send(claimed: list[Record], run: Redrive) -> Results:
+            return ClaimSender(claimed, invoke, run).send_all(self._redrives.batch_size)
+
+        return send

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
@@ -14,8 +15,15 @@ if TYPE_CHECKING:
     from shardlane.parking.redrive.requests import Overlap
 
 
+def _has_runtime_api() -> bool:
+    return "AWS_LAMBDA_RUNTIME_API" in os.environ
+
+
 class Host:
-    """The event loop, the watchdog, the temporary folder and the threads of a redrive."""
+    """The event loop, the watchdog, the temporary folder and the threads of a redrive.
+
+    ``has_runtime`` returns whether a Lambda runtime ends the process at the function's timeout.
+    """
 
     def __init__(
         self,
@@ -23,8 +31,10 @@ class Host:
         watch: CreateWatch = Watch,
         notes: NoteStore | None = None,
         overlap: Overlap | None = None,
+        has_runtime: Callable[[], bool] = _has_runtime_api,
     ) -> None:
         self.run_async = run_async or KeptLoop().run
         self.watch = watch
         self.notes = notes or FileNotes()
         self.overlap = overlap
+        self.has_runtime = has_runtime

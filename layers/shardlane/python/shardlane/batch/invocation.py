@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import threading
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractContextManager
@@ -57,10 +56,10 @@ class HandlerState:
 class Invocation:
     """``entrypoint`` enters it as a context manager, before the function has used any time."""
 
-    def __init__(self, context: Any = None) -> None:
+    def __init__(self, context: Any = None, *, has_runtime: bool = False) -> None:
         left_ms = remaining_ms(context)
         self.context = context
-        self.in_lambda = left_ms is not None and "AWS_LAMBDA_RUNTIME_API" in os.environ
+        self.in_lambda = left_ms is not None and has_runtime
         self.timeout_s = math.inf if left_ms is None else left_ms / 1000
         """The function's timeout, as far as it is known. Lambda reports only the remaining time."""
         self.is_cold = False
@@ -132,7 +131,7 @@ class Invocation:
         return count
 
 
-def invocation_of(context: Any) -> Invocation:
+def invocation_of(context: Any, *, has_runtime: bool) -> Invocation:
     """Return the running invocation. Without ``entrypoint``, Lambda's context identifies it."""
     invocation = _current.get(None)
     if invocation is not None and math.isfinite(invocation.timeout_s) == (
@@ -141,5 +140,5 @@ def invocation_of(context: Any) -> Invocation:
         return invocation
     invocation = getattr(_latest, "invocation", None)
     if invocation is None or not invocation.in_lambda or invocation.context is not context:
-        invocation = _latest.invocation = Invocation(context)
+        invocation = _latest.invocation = Invocation(context, has_runtime=has_runtime)
     return invocation

@@ -1,7 +1,7 @@
 """Runs batches with one processor's settings.
 
-``Runner.run_batch`` shows the path of a record from the stream. ``Runner.run_redriven`` is the same
-for records from the parking lot.
+``Runner.run_batch`` shows the path of a record from the stream. ``redrive/parked_records.py`` has
+the same for records from the parking lot.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from shardlane.batch.calls.executors import run_on_loop, run_on_threads, run_seq
 from shardlane.batch.calls.failures import Failures
 from shardlane.batch.deadline.budget import Budget
 from shardlane.batch.deadline.overrun import EndProcess, Interrupt, Overrun
-from shardlane.batch.deadline.timeouts import report_batch, report_function, report_redrive
+from shardlane.batch.deadline.timeouts import report_batch, report_function
 from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.events.source import SourceEvent
@@ -40,9 +40,7 @@ from shardlane.record import RawRecord, Record, is_of_whole_record, value_of
 from shardlane.support.validation import check_choice
 
 if TYPE_CHECKING:
-    from shardlane.batch.redrive.batch import RedriveBatch
     from shardlane.parking.lot import OpenLot
-    from shardlane.parking.redrive.run import Redrive
     from shardlane.record import Model
     from shardlane.telemetry import FailureLogger
 
@@ -89,7 +87,7 @@ class Runner:
         self._process_notes = MemoryNotes()
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._extra_attempts = ExtraAttempts(policies, self._credit.now_s)
-        self._redrive_candidates: set[tuple[str, int]] = set()
+        self.redrive_candidates: set[tuple[str, int]] = set()
         self._succeeded_ms: dict[object, float] = {}
         """The last success of each handler on each stream, which may each have their own sink."""
         self._timeout_s = 0.0
@@ -98,7 +96,7 @@ class Runner:
 
     def invocation(self, context: Any) -> Invocation:
         """Return a context manager for the whole invocation, including the function's own code."""
-        return Invocation(context)
+        return Invocation(context, has_runtime=self.host.has_runtime())
 
     def run_batch(
         self,
@@ -108,12 +106,12 @@ class Runner:
         source: SourceEvent | None,
     ) -> Batch:
         """Process records from the stream."""
-        name, overrun = _name_of(handler), self._overrun(context)
+        overrun = self.overrun(context)
         records = EventRecords(entries, is_indivisible=self.needs_whole_batch)
         is_first = self.needs_whole_batch or overrun.is_first(records.sequence_numbers)
-        budget = self._budget(name, overrun, is_first=is_first)
-        lot = self._open_lot(budget.deadline) if records.keys else None
-        settlement = self._settlement(lot, self._credit, budget)
+        budget = self.budget(handler, overrun, is_first=is_first)
+        lot = self.open_lot(budget.deadline) if records.keys else None
+        settlement = self.settlement(lot, self._credit, budget)
         if not records.keys:
             return Batch(records, settlement, budget)
         keys = order_keys.assign_keys(records, settlement, self.key, self.model)
@@ -121,7 +119,7 @@ class Runner:
         if keys.lookup_error is not None:
             batch = Batch(records, settlement, budget, keys=keys)
         else:
-            owner = _owner_of(name, records, budget.invocation)
+            owner = _owner_of(_name_of(handler), records, budget.invocation)
             recovery = self._recovery(owner, records, settlement, budget)
             succeeded_ms = self._succeeded_ms.get(owner, -inf)
             plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
@@ -132,7 +130,7 @@ class Runner:
                 budget,
                 keys=keys,
                 plan=plan,
-                bulk=self._bulk(),
+                bulk=self.bulk_calls(),
                 source=source,
                 blocked_keys=blocked_keys,
                 counts_attempts=counts_attempts,
@@ -156,46 +154,15 @@ class Runner:
         failures = Failures(parking, self._extra_attempts, recovery.record_outage_parking)
         report = partial(report_batch, batch, recovery, parking, self.logger)
         with batch.budget.overrun.watch_batch(report):
-            self._call_handlers(Dispatcher(batch, failures), handler, context)
+            self.call_handlers(Dispatcher(batch, failures), handler, context)
         if batch.has_succeeded:
             self._succeeded_ms[owner] = epoch_ms(self.clock)
         parking.end_aggregate()
         recovery.close(batch.first_unsettled, batch.snapshot)
 
-    def run_redriven(
-        self,
-        claimed: Sequence[Record],
-        handler: Handler,
-        context: Any,
-        run: Redrive,
-        source: SourceEvent | None = None,
-    ) -> RedriveBatch:
-        """Process records from the parking lot."""
-        from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
-
-        records, overrun, keys = EventRecords.of(claimed), self._overrun(context), None
-        is_first = overrun.is_first(records.sequence_numbers, redrive_event=source)
-        budget = self._budget(_name_of(handler), overrun, is_first=is_first)
-        if self.key is not None:
-            lot = self._open_lot(budget.deadline)
-            keys = order_keys.check_redriven(records, self.key, self.model, lot)
-        batch = RedriveBatch(
-            records,
-            self._settlement(None, Credit(self.clock.monotonic_s), budget),
-            budget,
-            run.may_start,
-            self._redrive_candidates,
-            keys=keys,
-            bulk=self._bulk(),
-            source=source,
-        )
-        with overrun.watch_batch(partial(report_redrive, batch, run.note_timeout)):
-            self._call_handlers(Dispatcher(batch, RedriveFailures(batch, run)), handler, context)
-        return batch
-
-    def _overrun(self, context: Any) -> Overrun:
+    def overrun(self, context: Any) -> Overrun:
         """Find the deadline, and choose what happens to a call that is still running then."""
-        invocation = invocation_of(context)
+        invocation = invocation_of(context, has_runtime=self.host.has_runtime())
         if invocation.in_lambda:
             invocation.is_cold |= not self._timeout_s
             invocation.timeout_s = self._timeout_s = max(invocation.timeout_s, self._timeout_s)
@@ -206,18 +173,18 @@ class Runner:
         overrun.watch_function(partial(report_function, invocation, self.logger))
         return overrun
 
-    def _budget(self, name: str, overrun: Overrun, *, is_first: bool) -> Budget:
-        handlers = overrun.invocation.handlers
+    def budget(self, handler: Handler, overrun: Overrun, *, is_first: bool) -> Budget:
+        name, handlers = _name_of(handler), overrun.invocation.handlers
         if (shared := handlers.get((self._credit, name))) is None:
             shared = HandlerState(DropLimit(self.policies, self._credit))
             handlers[self._credit, name] = shared
         return Budget(overrun, shared, is_first=is_first)
 
-    def _settlement(self, lot: OpenLot | None, credit: Credit, budget: Budget) -> Settlement:
+    def settlement(self, lot: OpenLot | None, credit: Credit, budget: Budget) -> Settlement:
         drops = budget.shared.drops
         return Settlement(self.policies, lot, draw=self.draw, credit=credit, drops=drops)
 
-    def _bulk(self) -> BulkCalls | None:
+    def bulk_calls(self) -> BulkCalls | None:
         return BulkCalls(self.bulk_size, unique_keys=self.unique_keys) if self.bulk_size else None
 
     def _recovery(
@@ -231,7 +198,7 @@ class Runner:
         notebook = Notebook(records, scope, stores, self.clock, compares_payloads=not in_lambda)
         return Recovery(notebook, records, settlement, budget)
 
-    def _call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
+    def call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
         batch, call = dispatcher.batch, self._call(handler, context)
         # A crash can be attributed to a record only if nothing else is running.
         workers = 1 if batch.counts_attempts else self.workers
@@ -268,7 +235,7 @@ class Runner:
             return lambda records: call([parsed(record) for record in records])
         return lambda record: call(parsed(record))
 
-    def _open_lot(self, deadline: Deadline) -> OpenLot | None:
+    def open_lot(self, deadline: Deadline) -> OpenLot | None:
         if self.policies.lot is None:
             return None
         from shardlane.parking.lot import OpenLot

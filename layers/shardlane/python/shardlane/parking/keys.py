@@ -153,11 +153,6 @@ class ParkedKey:
         times, first_ms, due_ms = self.tries
         return due_ms - (DAY_MS if due_ms - first_ms >= 2 * DAY_MS else self._wait_ms(times))
 
-    def may_retry_early(self, now_ms: float) -> bool:
-        if self.is_suspect or (self.count >= BUSY_KEY_RECORDS and not self.tries.rests):
-            return False  # A busy key is tried every minute anyway.
-        return now_ms + SCHEDULE_TOLERANCE_MS - self.tried_ms >= MINUTE_MS
-
     def _wait_ms(self, times: int) -> int:
         """1, 2, 4, ... minutes, up to a limit of 30 to 60 minutes. The limit differs by key, so
         that one of many keys is due soon after an outage ends."""

@@ -17,8 +17,9 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 
-from shardlane.parking.keys import HOUR_MS, MINUTE_MS, SCHEDULE_TOLERANCE_MS, ParkedKey
+from shardlane.parking.keys import HOUR_MS, MINUTE_MS, ParkedKey
 from shardlane.parking.lot import OpenLot
+from shardlane.parking.redrive.eligibility import Attempt, Recovered, attempt_for
 from shardlane.parking.redrive.scope import KeyScope
 
 MAX_PROBES = 3
@@ -28,7 +29,6 @@ KEYS_PER_PROBE = 4
 MAX_SAMPLED_KEYS = 100
 """The waiting keys of one class among which the probes rotate."""
 MAX_EARLY_FAILURES = 3
-ROUND_INTERVAL_MS = 4 * MINUTE_MS - SCHEDULE_TOLERANCE_MS
 MAX_RECOVERED_CLASSES = 20
 
 
@@ -47,7 +47,6 @@ class EarlyRetries:
     Args:
         recovered: The last success of each class whose round is not suspended. It is updated in
             place, and the caller saves it.
-        scope: Keys outside of it are ignored, so that they do not use up the minute's probes.
     """
 
     def __init__(
@@ -58,7 +57,7 @@ class EarlyRetries:
         scope: KeyScope,
     ) -> None:
         self._lot, self._now_ms, self._recovered = lot, now_ms, recovered
-        self._stream, self._admits = scope.stream, scope.admits
+        self._scope = scope
         self._item = f"{lot.consumer}#early#{scope.stream or ''}"
         self._minute = int(now_ms() // MINUTE_MS)
         self._waiting: defaultdict[str, dict[str, ParkedKey]] = defaultdict(dict)
@@ -72,22 +71,29 @@ class EarlyRetries:
         """How many early attempts one claim may contain. It grows while they succeed."""
         return max(1, self._balance)
 
-    def wants(self, key: ParkedKey) -> bool:
-        """Return whether a key that is not due is part of a round. Otherwise it may be probed."""
-        is_foreign = self._stream is not None and key.stream not in ("", self._stream)
-        if is_foreign or not (key.may_retry_early(self._now_ms()) and self._admits(key)):
-            return False
-        name = key.error_class
-        if name in self._recovered and self._is_in_round(key):
-            return True
-        if len(self._waiting[name]) < MAX_SAMPLED_KEYS:
-            self._waiting[name][key.key] = key
-        return False
+    def attempt_for(self, key: ParkedKey) -> Attempt | None:
+        """Apply ``eligibility.attempt_for`` with what is known about the key's error class."""
+        return attempt_for(key, self._now_ms(), self._scope, self._evidence(key.error_class))
+
+    def join_round(self, key: ParkedKey) -> None:
+        """Note that a key gets an early attempt, which can begin a round for its class."""
+        name, evidence = key.error_class, self._evidence(key.error_class)
+        assert evidence is not None
+        if (round_ms := evidence.current_round_ms(self._now_ms())) != evidence.round_ms:
+            self._state.rounds[name] = round_ms
+            self._save_state()
+
+    def add_candidate(self, key: ParkedKey) -> None:
+        """Keep a waiting key, from which ``take_probes`` chooses."""
+        if len(self._waiting[key.error_class]) < MAX_SAMPLED_KEYS:
+            self._waiting[key.error_class][key.key] = key
 
     def has_missed_keys(self) -> bool:
-        """Return, once per class, whether a round has begun for keys that ``wants`` declined."""
+        """Return, once per class, whether a round has begun for keys that were passed over."""
         names = (self._recovered.keys() & self._waiting.keys()) - self._revisited
-        missed = {x for x in names if any(map(self._is_in_round, self._waiting[x].values()))}
+        missed = {
+            x for x in names if Attempt.EARLY in map(self.attempt_for, self._waiting[x].values())
+        }
         self._revisited |= missed
         return bool(missed)
 
@@ -124,15 +130,10 @@ class EarlyRetries:
         if self._failures[key.error_class] >= MAX_EARLY_FAILURES:
             self._recovered.pop(key.error_class, None)
 
-    def _is_in_round(self, key: ParkedKey) -> bool:
-        name, tried_ms, now_ms = key.error_class, key.tried_ms, self._now_ms()
-        if tried_ms >= self._recovered[name]:
-            return False
-        rounds = self._state.rounds
-        if name not in rounds or now_ms - rounds[name] >= ROUND_INTERVAL_MS:
-            rounds[name] = int(now_ms)
-            self._save_state()
-        return tried_ms < rounds[name]
+    def _evidence(self, name: str) -> Recovered | None:
+        if name not in self._recovered:
+            return None
+        return Recovered(self._recovered[name], self._state.rounds.get(name))
 
     def _rotate(self, keys: list[ParkedKey], count: int) -> list[ParkedKey]:
         """Choose other keys each minute. Simultaneous runs choose the same keys, so the holds

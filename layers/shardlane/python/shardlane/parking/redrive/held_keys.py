@@ -8,11 +8,12 @@ from dataclasses import dataclass, replace
 
 from shardlane.parking.keys import ParkedKey, is_crash_or_hang
 from shardlane.parking.records import new_token
+from shardlane.parking.redrive.eligibility import Attempt
 from shardlane.parking.redrive.hold import End, Hold, Redriven
 from shardlane.parking.redrive.report import RunReport
 from shardlane.parking.redrive.requests import RedriveLot
 from shardlane.parking.redrive.scope import KeyScope
-from shardlane.parking.redrive.selection import Attempt, Selection
+from shardlane.parking.redrive.selection import Selection
 from shardlane.parking.redrive.timer import RunTimer
 
 SUSPECT_SHARE = 0.2

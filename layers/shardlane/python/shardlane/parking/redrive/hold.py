@@ -11,7 +11,8 @@ from typing import NamedTuple
 from shardlane.parking.keys import MINUTE_MS, UNTRIED, ParkedKey, Tries
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.records import Parked, inline_bytes
-from shardlane.parking.redrive.selection import Attempt, move_hint
+from shardlane.parking.redrive.eligibility import Attempt
+from shardlane.parking.redrive.selection import move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES, MOST_BEHIND
 from shardlane.policy import Park
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
-from enum import Enum
 
 from shardlane.parking.keys import HOUR_MS, MAX_HINT_LEVEL, SCHEDULE_TOLERANCE_MS, Hint, ParkedKey
 from shardlane.parking.lot import OpenLot
 from shardlane.parking.redrive.early import EarlyRetries
+from shardlane.parking.redrive.eligibility import Attempt
 from shardlane.parking.redrive.scope import KeyScope
 
 PAGE_KEYS = 100
@@ -27,17 +27,6 @@ MAX_CHOSEN_KEYS = 10_000
 """Keys that one run tries. It keeps a result for each in memory."""
 FAILURES_PER_BUDGET_S = 50
 """Limits the consecutive failures of a run, and so the cost of an incident while it lasts."""
-
-
-class Attempt(Enum):
-    """Why a key is tried."""
-
-    DUE = "due"
-    """The key is due or was requested."""
-    EARLY = "early"
-    """Another key with the same error class has recovered."""
-    PROBE = "probe"
-    """The key is a sample that shows whether its error class is fixed."""
 
 
 @dataclass(slots=True)
@@ -123,13 +112,10 @@ class Selection:
         """Yield keys for one claim. After its results, another call may yield more."""
         max_attempts = len(self._attempts) + self._early.window
         while len(self._attempts) < max_attempts and len(self._chosen) < MAX_CHOSEN_KEYS:
-            if (key := self._next()) is not None:
-                if not key.tries.is_due(self._now_ms()):
-                    self._attempts[key.key] = Attempt.EARLY
-            elif may_probe() and (key := self._next_probe()) is not None:
+            if (key := self._next()) is None:
+                if not may_probe() or (key := self._next_probe()) is None:
+                    return
                 self._attempts[key.key] = Attempt.PROBE
-            else:
-                return
             self._chosen.add(key.key)
             yield key
 
@@ -177,19 +163,27 @@ class Selection:
             return None
         while self._sources:
             source = self._sources.popleft()
-            if (key := next(filter(self._is_wanted, source), None)) is not None:
+            if (key := self._first_to_try(source)) is not None:
                 self._sources.append(source)
                 return key
         # A success in this run may have qualified keys that were passed over.
         if self._is_large and self._early.has_missed_keys():
             self._sources.append(self._swept())
             return self._next()
-        return next(filter(self._is_wanted, self._first_page.values()), None)
+        return self._first_to_try(self._first_page.values())
 
-    def _is_wanted(self, key: ParkedKey) -> bool:
-        if key.key in self._chosen:
-            return False
-        return key.tries.is_due(self._now_ms()) or self._early.wants(key)
+    def _first_to_try(self, keys: Iterable[ParkedKey]) -> ParkedKey | None:
+        """Return the first key that is due or in a round. Those before it may be probed later."""
+        for key in keys:
+            attempt = None if key.key in self._chosen else self._early.attempt_for(key)
+            if attempt is Attempt.PROBE:
+                self._early.add_candidate(key)
+            elif attempt is not None:
+                if attempt is Attempt.EARLY:
+                    self._early.join_round(key)
+                    self._attempts[key.key] = attempt
+                return key
+        return None
 
     def _next_probe(self) -> ParkedKey | None:
         if self._probes is None:

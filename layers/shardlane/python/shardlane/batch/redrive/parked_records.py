@@ -1,0 +1,91 @@
+"""Passes parked records to the handler of the call of ``process`` that is running."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from shardlane.batch.calls.dispatch import Dispatcher
+from shardlane.batch.deadline.timeouts import report_redrive
+from shardlane.batch.events import order_keys
+from shardlane.batch.events.records import EventRecords
+from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
+from shardlane.batch.redrive.claim_events import Results, events_of
+from shardlane.handling.credit import Credit
+from shardlane.telemetry import log_recovered
+
+if TYPE_CHECKING:
+    from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
+
+    from shardlane.batch.events.source import SourceEvent
+    from shardlane.batch.powertools import Processed
+    from shardlane.batch.redrive.replay import Replay
+    from shardlane.batch.runner import Runner
+    from shardlane.parking.redrive.run import Redrive
+    from shardlane.record import RawRecord, Record
+
+
+@dataclass(frozen=True)
+class ParkedRecords:
+    """Adds the results to ``processed``, and calls the hooks of ``processor``."""
+
+    runner: Runner
+    processed: Processed
+    processor: BasePartialBatchProcessor
+    batch_size: int
+
+    def process_replay(self, entries: list[RawRecord], replay: Replay, source: SourceEvent) -> None:
+        """Process the parked records that ``entrypoint`` has sent through the function."""
+        selected = replay.select(EventRecords(entries))
+        attempted: Results = {}
+        try:
+            attempted = self._process([record for _, record in selected], replay.run, source)
+        finally:  # If the function catches an error, the records count as not started.
+            replay.add_results([index for index, _ in selected], attempted, self.runner.policies)
+
+    def process_claim(self, claimed: list[Record], run: Redrive) -> Results:
+        """Without ``entrypoint``, pass a claim directly to the handler."""
+        results: Results = {}
+        for indexes in events_of(claimed, results, self.batch_size, run.may_start):
+            attempted = self._process([claimed[index] for index in indexes], run, None)
+            results |= {indexes[position]: error for position, error in attempted.items()}
+        return results
+
+    def _process(
+        self, claimed: Sequence[Record], run: Redrive, source: SourceEvent | None
+    ) -> Results:
+        batch = self._run_batch(claimed, run, source)
+        outcome = batch.outcome()
+        log_recovered(self.runner.logger, outcome)
+        if source is not None:
+            self.processed.outcome = outcome._replace(first_unsettled=None)
+        self.processed.add(batch, outcome, self.processor)
+        return batch.attempted()
+
+    def _run_batch(
+        self, claimed: Sequence[Record], run: Redrive, source: SourceEvent | None
+    ) -> RedriveBatch:
+        """The counterpart of ``Runner.run_batch`` for parked records."""
+        runner = self.runner
+        handler, context = self.processed.handler, self.processed.lambda_context
+        records, overrun, keys = EventRecords.of(claimed), runner.overrun(context), None
+        is_first = overrun.is_first(records.sequence_numbers, redrive_event=source)
+        budget = runner.budget(handler, overrun, is_first=is_first)
+        if runner.key is not None:
+            lot = runner.open_lot(budget.deadline)
+            keys = order_keys.check_redriven(records, runner.key, runner.model, lot)
+        batch = RedriveBatch(
+            records,
+            runner.settlement(None, Credit(runner.clock.monotonic_s), budget),
+            budget,
+            run.may_start,
+            runner.redrive_candidates,
+            keys=keys,
+            bulk=runner.bulk_calls(),
+            source=source,
+        )
+        with overrun.watch_batch(partial(report_redrive, batch, run.note_timeout)):
+            runner.call_handlers(Dispatcher(batch, RedriveFailures(batch, run)), handler, context)
+        return batch

@@ -1,0 +1,57 @@
+"""Answers whether a redrive may try a parked key now. The functions here are pure."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+from shardlane.parking.keys import BUSY_KEY_RECORDS, MINUTE_MS, SCHEDULE_TOLERANCE_MS, ParkedKey
+from shardlane.parking.redrive.scope import KeyScope
+
+ROUND_INTERVAL_MS = 4 * MINUTE_MS - SCHEDULE_TOLERANCE_MS
+
+
+class Attempt(Enum):
+    """Why a key is tried."""
+
+    DUE = "due"
+    """The key is due or was requested."""
+    EARLY = "early"
+    """Another key with the same error class has recovered."""
+    PROBE = "probe"
+    """The key is a sample that shows whether its error class is fixed."""
+
+
+class Recovered(NamedTuple):
+    """Evidence that an error class is fixed."""
+
+    succeeded_ms: float
+    """When a key of the class last succeeded."""
+    round_ms: float | None = None
+    """When the latest round of early attempts for the class began."""
+
+    def current_round_ms(self, now_ms: float) -> float:
+        """Return the start of the round to which an early attempt would now belong."""
+        if self.round_ms is None or now_ms - self.round_ms >= ROUND_INTERVAL_MS:
+            return int(now_ms)
+        return self.round_ms
+
+
+def attempt_for(
+    key: ParkedKey, now_ms: float, scope: KeyScope, recovered: Recovered | None = None
+) -> Attempt | None:
+    """Return the attempt for which a key qualifies, or None if it must wait.
+
+    ``PROBE`` makes the key a candidate. ``EarlyRetries`` chooses a few of them each minute.
+    """
+    if key.tries.is_due(now_ms):
+        return Attempt.DUE
+    if key.is_suspect or (key.count >= BUSY_KEY_RECORDS and not key.tries.rests):
+        return None  # A busy key is tried every minute anyway.
+    if now_ms + SCHEDULE_TOLERANCE_MS - key.tried_ms < MINUTE_MS:
+        return None
+    if (scope.stream is not None and key.stream not in ("", scope.stream)) or not scope.admits(key):
+        return None  # It must not use up the minute's probes.
+    if recovered and key.tried_ms < min(recovered.succeeded_ms, recovered.current_round_ms(now_ms)):
+        return Attempt.EARLY
+    return Attempt.PROBE
