@@ -44,8 +44,6 @@ nav:
       - AWS CDK: guides/cdk.md
       - SAM and Terraform: guides/sam-and-terraform.md
       - Long-running worker: guides/worker.md
-      - Embedding the worker: guides/worker-embedding.md
-      - Worker health: guides/worker-health.md
       - Writing records: guides/producer.md
       - Testing handlers: guides/testing.md
       - Linting mappings: guides/lint.md
@@ -65,30 +63,29 @@ nav:
       - Template and module: reference/template.md
       - Worker behavior: reference/worker.md
       - pytest fixtures: reference/fixtures.md
-      - Lint rules: reference/lint-rules.md
-      - Lambda processor: reference/lambda-processor.md
-      - Failure handling: reference/failures.md
+      - Processor behavior: reference/lambda-processor.md
+      - Failure rules: reference/failures.md
       - Metrics: reference/metrics.md
       - IAM permissions: reference/iam.md
       - Limitations: reference/limitations.md
-  - Lab:
-      - Local Kinesis: lab/local-kinesis.md
-      - Running an app locally: lab/local-stack.md
-      - Experiments: lab/experiments.md
-      - Planner: lab/planner.md
-      - Verifying a deployment: lab/deploying.md
-  - Benchmarks:
-      - Latency: benchmarks/latency.md
-      - Failure handling: benchmarks/failure-handling.md
-      - Lambda processor: benchmarks/processor.md
-      - Worker: benchmarks/peers.md
-  - Development:
-      - Architecture: development/architecture.md
-      - Parking protocol: development/parking-protocol.md
-      - Lambda recovery: development/lambda-recovery.md
-      - Worker recovery: development/worker-recovery.md
-      - Design decisions: development/decisions.md
   - Project:
+      - Lab:
+          - Local Kinesis: lab/local-kinesis.md
+          - Running an app locally: lab/local-stack.md
+          - Experiments: lab/experiments.md
+          - Planner: lab/planner.md
+          - Verifying a deployment: lab/deploying.md
+      - Benchmarks:
+          - Latency: benchmarks/latency.md
+          - Incidents: benchmarks/failure-handling.md
+          - Processor overhead: benchmarks/processor.md
+          - Worker and peers: benchmarks/peers.md
+      - Development:
+          - Architecture: development/architecture.md
+          - Parking protocol: development/parking-protocol.md
+          - Lambda recovery: development/lambda-recovery.md
+          - Worker recovery: development/worker-recovery.md
+          - Design decisions: development/decisions.md
       - Upgrading:
           - From 0.3 or later: upgrading.md
           - From 0.1 or 0.2: migration/four-stack-app.md

@@ -1,4 +1,4 @@
-"""The recipes of docs/guides/worker-embedding.md run under the real FastAPI and Django."""
+"""The recipes of docs/guides/worker.md run under the real FastAPI and Django."""
 
 import json
 import re
@@ -14,7 +14,9 @@ from shardlane_lab.experiment.process import local_environment
 from tests.e2e.docs.blocks import ROOT, blocks_of
 from tests.shardlane.consumer.processes.consumer_process import PATIENCE_S
 
-FASTAPI, DJANGO = (each.text for each in blocks_of(ROOT / "docs/guides/worker-embedding.md", ROOT))
+BLOCKS = [each.text for each in blocks_of(ROOT / "docs/guides/worker.md", ROOT)]
+(FASTAPI,) = (text for text in BLOCKS if "from fastapi" in text)
+(DJANGO,) = (text for text in BLOCKS if "from django" in text)
 SETTINGS = """
 INSTALLED_APPS = ["shop"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}}
