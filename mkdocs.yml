@@ -31,7 +31,6 @@ nav:
       - From handler to production: getting-started/lambda.md
       - Worker quick start: getting-started/worker.md
       - Deploy this repository's app: getting-started/deploy.md
-      - Tutorial: getting-started/tutorial.md
   - Concepts:
       - Delivery guarantees: concepts/delivery-guarantees.md
       - Failure policies: concepts/failure-policies.md

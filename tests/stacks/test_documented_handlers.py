@@ -114,7 +114,7 @@ def shown(language):
 def test_the_quick_start_shows_its_alarm(quick_start):
     name = re.search(r"the alarm `(\S+)`", QUICK_START.read_text("utf-8"))[1]
     alarm = CloudAssembly(quick_start).one("AWS::CloudWatch::Alarm", AlarmName=name)
-    _, description, _ = shown("text")
+    *_, description = shown("text")
     assert alarm.properties["AlarmDescription"].split() == description.split()
 
 
@@ -125,7 +125,7 @@ def test_the_quick_start_shows_the_real_failure_and_repair(quick_start, deploy, 
     (function,) = read_assembly(quick_start).functions
     deploy(dict(function.environment))
     cdk_json, event, response = map(json.loads, shown("json"))
-    failure_log, _, repair_log = shown("text")
+    failure_log, repair_log, _ = shown("text")
     assert cdk_json == json.loads((EXAMPLE / "cdk.json").read_text("utf-8"))
     source, *_, fix = shown("python")
     exec(compile(source, quick_start.parent / "function/billing.py", "exec"), names := {})

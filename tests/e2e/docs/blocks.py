@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-TUTORIAL = "docs/getting-started/tutorial.md"
+QUICK_START = "docs/getting-started/lambda.md"
 DEMO = "make demo\n"
 SHORT_S = 4
 NO_ACCOUNT = {
@@ -64,7 +64,7 @@ class Block:
     @property
     def has_its_own_test(self) -> bool:
         """With what it must do besides ending well."""
-        return self.page == TUTORIAL or self.text == DEMO
+        return self.page == QUICK_START or self.text == DEMO
 
 
 def blocks_of(page: Path, root: Path) -> Iterator[Block]:

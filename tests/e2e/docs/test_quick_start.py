@@ -1,0 +1,75 @@
+"""Follows the quick start's repairs on a local stack, with the page's files and commands."""
+
+import re
+import shlex
+
+import pytest
+
+from tests.e2e.docs.blocks import QUICK_START, ROOT, blocks_of, story, works
+
+BLOCKS = list(blocks_of(ROOT / QUICK_START, ROOT))
+UP, SEND, INSPECT, SAVE, REPAIRS, REDRIVE = (
+    story([each]) for each in BLOCKS if each.tag in ("serve", "run")
+)
+UNTIL_PARKED = """until shardlane parked --function billing --json | grep '"records": 2'; do
+  sleep 0.2
+done"""
+REPRODUCE = """shardlane parked --function billing --key bob --event > parked.json
+shardlane-lab invoke billing parked.json --assembly out/assembly 2>&1"""
+PLAIN_MAPPING = """from aws_cdk.aws_lambda_event_sources import KinesisEventSource
+start = aws_lambda.StartingPosition.TRIM_HORIZON
+function.add_event_source(KinesisEventSource(stream, starting_position=start))"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A folder with the files that the page tells a reader to create."""
+    (tmp_path / "function").mkdir()
+    (tmp_path / ".venv").symlink_to(ROOT / ".venv")
+    (tmp_path / "cdk.json").write_text(next(each.text for each in BLOCKS if '{"app"' in each.text))
+    for block in BLOCKS:
+        if block.text.startswith("# "):
+            (tmp_path / block.text.split()[1]).write_text(block.text, encoding="utf-8")
+        elif block.text.startswith("def bill"):
+            (tmp_path / "fix.py").write_text(block.text, encoding="utf-8")
+    return tmp_path
+
+
+def run_beside_the_app(project, *steps):
+    start = (f"cd {shlex.quote(str(project))}", ". .venv/bin/activate", UP)
+    return works("\n".join((*start, *steps)), QUICK_START)
+
+
+@pytest.mark.slow("it synthesizes the quick start's app and runs it on a local stack")
+def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
+    replace, skip = (f"{line} --yes" for line in REPAIRS.splitlines())
+    correct = """sed -i.bak 's/"990"/990/' order.json"""
+
+    output = run_beside_the_app(
+        project,
+        *(SEND, UNTIL_PARKED, INSPECT, REPRODUCE, SAVE, correct, replace),
+        *(SEND, UNTIL_PARKED, skip),
+        *(SEND, UNTIL_PARKED, "cat fix.py >> function/billing.py", REDRIVE),
+        "shardlane-lab dashboard --up --out dashboard.html",
+    )
+
+    both, second = ["2 9.9", "3 8.0"], ["3 8.0"]
+    assert re.findall(r"billed order (\d .*)", output) == both + second + both, output
+    assert 'billing.py", line 12, in bill' in output
+    assert "1 of 1 records failed" in output
+    assert (project / "skipped.jsonl").read_text().count("\n") == 1
+    assert "billing" in (project / "dashboard.html").read_text("utf-8")
+    assert not (project / "out/docs/env").exists(), "it would lead to a stack that is gone"
+
+
+@pytest.mark.slow("it waits for the metrics of a local stack")
+def test_stuck_reports_the_same_order_under_a_plain_mapping(project):
+    """This is the variation that stuck-shards.md describes."""
+    app = project / "app.py"
+    app.write_text(re.sub(r"(?m)^KeyedConsumer\(.*", PLAIN_MAPPING, app.read_text()))
+
+    output = run_beside_the_app(
+        project, SEND, "while shardlane stuck --stream orders; do sleep 5; done"
+    )
+
+    assert re.search(r"billing  (LOOKS )?BLOCKED", output), output
