@@ -26,6 +26,7 @@ markdown_extensions:
   - pymdownx.highlight
 nav:
   - Overview: index.md
+  - All pages: contents.md
   - Getting started:
       - Installation: getting-started/installation.md
       - From handler to production: getting-started/lambda.md

@@ -71,11 +71,20 @@ def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
     assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
 
 
-def test_the_readme_lists_every_page_of_the_site():
-    site = set(re.findall(r": (\S+/\S+\.md)", (ROOT / "mkdocs.yml").read_text("utf-8")))
-    assert site == set(
-        re.findall(r"\(docs/(\S+?/\S+?\.md)\)", (ROOT / "README.md").read_text("utf-8"))
-    )
+def test_the_index_and_the_sidebar_list_every_page():
+    docs = ROOT / "docs"
+    manual = {str(page.relative_to(docs)) for page in docs.rglob("*.md")}
+    sidebar = re.findall(r": (\S+\.md)", (ROOT / "mkdocs.yml").read_text("utf-8"))
+    index = LINK.findall((docs / "contents.md").read_text("utf-8"))
+    assert manual - set(sidebar) == set()
+    assert manual - set(index) == {"contents.md"}
+
+
+def test_titles_and_sidebar_labels_are_distinct():
+    titles = [page.read_text("utf-8").partition("\n")[0] for page in pages(ROOT)]
+    labels = re.findall(r"- (.+): \S+\.md", (ROOT / "mkdocs.yml").read_text("utf-8"))
+    assert sorted(titles) == sorted(set(titles))
+    assert sorted(labels) == sorted(set(labels))
 
 
 @pytest.mark.parametrize("page", pages(ROOT), ids=lambda page: page.name)
