@@ -7,7 +7,7 @@ INSTALLED := .venv/.installed
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test quick soak peers rehearse check format docs lock clean
+.PHONY: help setup demo test quick realtime soak peers rehearse check format docs lock clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-8s %s\n", $$1, $$2}'
@@ -36,6 +36,23 @@ LONG_TESTS := flows consumer/processes parking/test_every_condition.py histories
 quick: setup ## Run the tests of the library and its command, except the long ones
 	@$(PYTEST) -m "not slow" tests/shardlane tests/cli $(if $(CHANGED_STACKS),tests/stacks) \
 	  $(addprefix --ignore=tests/shardlane/,$(LONG_TESTS))
+
+REAL_TIME := \
+  $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
+  $(addprefix e2e/,operations whole_functions docs/test_bulk_sinks.py docs/test_demo.py \
+    docs/test_tutorial.py docs/test_worker_quick_start.py) \
+  $(addprefix lab/,aws kinesis/contract mapping/test_local_stack.py verify cli/test_aws_run.py \
+    cli/test_lab_command_run.py) \
+  $(addprefix shardlane/batch/,recovery/test_processor_timeouts.py recovery/test_watchdog.py \
+    test_processor_async.py test_processor_bulk.py test_processor_memory.py \
+    test_processor_threads.py) \
+  $(addprefix shardlane/consumer/,contract processes supervision test_embedding.py \
+    test_thread_stress.py) \
+  $(addprefix shardlane/parking/,dynamodb/test_table_requests.py test_processor_parking.py \
+    redrive/test_redrive_in_lambda.py) \
+  shardlane/kcl/test_kcl_daemon.py stacks/test_alarms_on_a_running_stack.py
+realtime: setup ## Run the tests that use real time, for example beside a busy process
+	@$(PYTEST) $(addprefix tests/,$(REAL_TIME))
 
 SHARE ?= 1
 soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)

@@ -67,5 +67,5 @@ def test_a_reader_that_has_enough_gets_no_trace() -> None:
     process.stdout.close()
     assert process.stderr is not None
     assert process.stderr.read() == ""
-    assert process.wait(20) == 1
+    assert process.wait(60) == 1
     process.stderr.close()

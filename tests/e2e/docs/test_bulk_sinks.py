@@ -4,19 +4,21 @@ import base64
 import json
 import threading
 from contextlib import closing
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 from opensearchpy import OpenSearch, OpenSearchException, helpers
 
-from shardlane import FailurePolicy
+from shardlane import FailurePolicy, KeyedBatchProcessor
 from shardlane.outage import is_outage
 from shardlane.parking.redrive import redrive_event
 from shardlane.testing import without_tables
 from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of
 from tests.support.entries import Context, reported
 from tests.support.parking_function import event_from
+from tests.support.stepped_clock import SteppedClock
 
 BLOCKS = [each.text for each in blocks_of(ROOT / "docs/guides/lambda.md", ROOT)]
 VARIABLES = {
@@ -149,10 +151,12 @@ def test_a_bulk_error_is_an_outage_if_one_of_its_items_is(rejections, expected, 
 @pytest.mark.parametrize("rejects_requests", [False, True], ids=["items", "request"])
 @pytest.mark.parametrize("kind", ["cluster_block_exception", "index_create_block_exception"])
 def test_no_record_is_dropped_during_a_write_block(kind, rejects_requests, sink):
-    function = load("opensearch", policy=FailurePolicy.drop(attempts=1))
+    stepped = partial(KeyedBatchProcessor, clock=SteppedClock())
+    policy = FailurePolicy.drop(attempts=1)
+    function = load("opensearch", policy=policy, KeyedBatchProcessor=stepped)
     sink.forbidden, sink.rejects_requests = kind, rejects_requests
     sink.rejections = {n: [403] * 100 for n in range(len(ORDERS))}
-    assert reported(function(event_from(ORDERS), Context(1_000))) == 0
+    assert reported(function(event_from(ORDERS), Context())) == 0
     sink.rejections, sink.rejects_requests = {}, False
     assert reported(function(event_from(ORDERS), Context())) is None
     assert by_key(sink.accepted) == by_key(range(len(ORDERS)))

@@ -153,7 +153,7 @@ class Stage:
 
     def publish(self) -> None:
         """Logs and metrics are in CloudWatch after this."""
-        asyncio.run_coroutine_threadsafe(self._stack.publish(), self._loop).result(30)
+        asyncio.run_coroutine_threadsafe(self._stack.publish(), self._loop).result(60)
 
     def shardlane(self, *arguments: str, status: int = 0) -> str:
         """What the command prints, to whichever stream."""

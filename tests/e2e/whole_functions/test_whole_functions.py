@@ -20,7 +20,7 @@ CASES = [
 @pytest.fixture(scope="module")
 def incidents(tmp_path_factory):
     root = tmp_path_factory.mktemp("functions")
-    return asyncio.run(run_all(CASES, root, at_once=6, timeout_s=2.5, warms_up=True))
+    return asyncio.run(run_all(CASES, root, at_once=6, timeout_s=6, warms_up=True))
 
 
 @pytest.mark.parametrize("case", CASES, ids=str)

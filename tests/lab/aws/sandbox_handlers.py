@@ -25,7 +25,7 @@ class SandboxedHandler:
         self._news = asyncio.Event()
         self.observer: Observer | None = None
         self.endpoints: dict[str, str] = {}
-        self.options: dict[str, Any] = {"timeout_s": 20.0}
+        self.options: dict[str, Any] = {"timeout_s": 60.0}
 
     def write(self, source: str, name: str = "app.py") -> None:
         (self.folder / name).write_text(source, encoding="utf-8")

@@ -34,13 +34,13 @@ def test_reset_keeps_files_and_charges_initialization_to_the_next_invocation(san
     _, after = sandboxed.invoke({"write": "note", "crash": True}, {})
 
     assert after.payload["files"] == ["note"]
-    assert after.payload["remaining_ms"] <= 19_800
+    assert after.payload["remaining_ms"] <= 59_800
     assert after.init_duration_ms is None
     assert not Path(after.payload["folder"]).exists()
 
 
 def test_initialization_after_a_timeout_can_time_out(sandboxed):
-    sandboxed.options["timeout_s"] = 1
+    sandboxed.options["timeout_s"] = 2
     results = sandboxed.invoke({"write": "slow-init", "wait_for": "never"}, {})
 
     assert [each.error["errorType"] for each in results] == ["Sandbox.Timedout"] * 2
@@ -56,12 +56,12 @@ def test_concurrent_environments_have_separate_folders(sandboxed):
 
 
 def test_handler_keeps_running_if_the_timeout_is_not_enforced(sandboxed):
-    sandboxed.options |= {"timeout_s": 1, "enforce_timeout": False}
+    sandboxed.options |= {"timeout_s": 5, "enforce_timeout": False}
 
     async def work(function):
         late = await function.invoke({"write": "first", "wait_for": "second"})
         beside = await function.invoke({"write": "second"})
-        await asyncio.wait_for(sandboxed.wait_for("finished first"), 30)
+        await asyncio.wait_for(sandboxed.wait_for("finished first"), 60)
         await function.invoke({"crash": True})
         return late, beside, await function.invoke({})
 

@@ -38,7 +38,7 @@ def client(tmp_path: Path, threads: LoopThread) -> Iterator[Any]:
         name="billing",
         handler="app.handler",
         code_folder=tmp_path,
-        timeout_s=20,
+        timeout_s=60,
         reserved_concurrency=3,
         environment={"PARKING_TABLE": "parking"},
     )
@@ -129,7 +129,7 @@ def test_a_mapping_shows_its_parameters_and_state(client: Any) -> None:
 
 def test_a_function_is_described_and_invoked(client: Any) -> None:
     described = client.get_function_configuration(FunctionName="billing")
-    assert described["Timeout"] == 20
+    assert described["Timeout"] == 60
     assert described["LoggingConfig"]["LogGroup"] == "/aws/lambda/billing"
     assert described["Environment"]["Variables"] == {"PARKING_TABLE": "parking"}
     reserved = client.get_function_concurrency(FunctionName="billing")

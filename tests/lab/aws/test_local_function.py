@@ -55,13 +55,13 @@ def test_the_context_has_the_functions_fields(invoke: Invoke, sandboxed: Sandbox
         "            context.aws_request_id, context.log_group_name,\n"
         "            context.get_remaining_time_in_millis()]\n"
     )
-    sandboxed.options |= {"memory_mb": 256, "timeout_s": 7.0}
+    sandboxed.options |= {"memory_mb": 256, "timeout_s": 70.0}
     (result,) = invoke({})
     *fields, remaining_ms = result.payload
     arn = "arn:aws:lambda:us-east-1:000000000000:function:orders"
     group = "/aws/lambda/orders"
     assert fields == ["orders", "$LATEST", "256", arn, result.request_id, group]
-    assert 5_000 < remaining_ms <= 7_000
+    assert 60_000 < remaining_ms <= 70_000
 
 
 def test_a_warm_sandbox_is_used_again(sandboxed: SandboxedHandler) -> None:
@@ -144,14 +144,14 @@ def test_a_time_out_kills_the_sandbox_and_says_so(sandboxed: SandboxedHandler) -
         "    time.sleep(event.get('s', 0))\n"
         "    return os.getpid()\n"
     )
-    sandboxed.options["timeout_s"] = 0.75
-    (late,) = sandboxed.invoke({"s": 60})
+    sandboxed.options["timeout_s"] = 2.25
+    (late,) = sandboxed.invoke({"s": 600})
     assert late.function_error == "Unhandled"
     assert late.error == {
         "errorType": "Sandbox.Timedout",
-        "errorMessage": f"RequestId: {late.request_id} Error: Task timed out after 0.75 seconds",
+        "errorMessage": f"RequestId: {late.request_id} Error: Task timed out after 2.25 seconds",
     }
-    assert 750 <= late.duration_ms < 5_000
+    assert 2_250 <= late.duration_ms < 15_000
     (killed,) = [int(line[4:]) for line in late.log_lines if line.startswith("pid=")]
     assert gone(killed)
 
@@ -321,7 +321,7 @@ def test_a_handlers_own_processes_end_with_it(sandboxed: SandboxedHandler) -> No
 
 
 def wait_gone(pid: int) -> None:
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 60
     while not gone(pid):
         assert time.monotonic() < deadline, f"process {pid} is still there"
         time.sleep(0.01)

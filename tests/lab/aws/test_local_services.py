@@ -167,7 +167,7 @@ def test_the_process_ends_when_its_lab_is_killed() -> None:
     with subprocess.Popen([sys.executable, "-c", source], stdout=subprocess.PIPE, text=True) as lab:
         assert lab.stdout is not None
         port = int(lab.stdout.readline().rsplit(":", 1)[1])
-        connection = socket.create_connection(("127.0.0.1", port), timeout=20)
+        connection = socket.create_connection(("127.0.0.1", port), timeout=60)
         os.kill(lab.pid, signal.SIGKILL)
     with connection:
         try:

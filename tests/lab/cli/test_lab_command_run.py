@@ -53,7 +53,7 @@ def test_ctrl_c_keeps_what_came_and_leaves_no_process(
     process, below = long_run
     assert len(below) >= 5  # two sandboxes, two consumers, the producer
     process.send_signal(signal.SIGINT)
-    printed, error = process.communicate(timeout=20)
+    printed, error = process.communicate(timeout=60)
     assert process.returncode == 130, error
     hosts, processes = reached()
     assert hosts == {HERE}
@@ -73,8 +73,8 @@ def test_a_killed_run_leaves_samples_and_no_process(
 ) -> None:
     process, below = long_run
     process.kill()
-    process.communicate(timeout=20)
-    until(lambda: running(below) == set(), "the end of every process below it", 10)
+    process.communicate(timeout=60)
+    until(lambda: running(below) == set(), "the end of every process below it")
     run = read_run(tmp_path)
     assert not run.record.complete
     assert {sample.label for sample in run.samples} == {each.label for each in run.record.consumers}
@@ -87,7 +87,7 @@ def test_a_consumer_that_dies_ends_the_run(
     process, below = long_run
     (reader,) = (pid for pid in below if "boto3-get-records" in command_of(pid))
     os.kill(reader, signal.SIGKILL)
-    _, error = process.communicate(timeout=20)
+    _, error = process.communicate(timeout=60)
     assert process.returncode == 2
     assert "boto3-get-records exited before the run finished (exit status -9)" in error
     assert running(below) == set()
@@ -116,7 +116,7 @@ def test_the_local_kinesis_serves_until_it_is_told_to_stop(number: signal.Signal
         assert client.list_streams()["StreamNames"] == ["s"]
         client.close()
         process.send_signal(number)
-        _, error = process.communicate(timeout=10)
+        _, error = process.communicate(timeout=60)
         assert (process.returncode, error) == (0, "")
     finally:
         process.kill()

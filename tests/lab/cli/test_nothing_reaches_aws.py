@@ -54,7 +54,7 @@ def test_up_stays_here(reached: Reached, assembly: Path) -> None:
             logged += line
     finally:
         process.terminate()
-        rest, error = process.communicate(timeout=30)
+        rest, error = process.communicate(timeout=60)
     assert process.returncode == 0, error
     hosts, _ = reached()
     assert hosts == {HERE}

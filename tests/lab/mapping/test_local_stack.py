@@ -109,7 +109,7 @@ def template(tmp_path: Path) -> Template:
     return read_assembly(app.folder)
 
 
-def eventually(look: Callable[[], Any], within_s: float = 30.0) -> Any:
+def eventually(look: Callable[[], Any], within_s: float = 60.0) -> Any:
     """What ``look`` finds, as soon as it finds something."""
     deadline = time.monotonic() + within_s
     while not (found := look()):
@@ -321,7 +321,7 @@ def test_a_mapping_that_cannot_read_ends_the_stack_with_its_reason(template: Tem
             )
             kinesis.close()
             with pytest.raises(LabError, match="ResourceNotFoundException"):
-                async with asyncio.timeout(30):
+                async with asyncio.timeout(60):
                     await stack.wait()
 
     asyncio.run(main())

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 ANSWER_WITHIN_S = 60.0
-SETTLE_S = 20.0
+SETTLE_S = 60.0
 
 _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 _FLAGS = (

@@ -18,6 +18,7 @@ from aws_lambda_powertools.utilities.batch import (
 
 from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, Record, ShardlaneError
 from tests.support.entries import Context, event_of, reported
+from tests.support.stepped_clock import SteppedClock
 
 
 def run(processor: KeyedBatchProcessor, keys: str, handler: Any, context: Any = None) -> int | None:
@@ -93,7 +94,7 @@ def test_a_handler_that_overruns_is_cancelled_and_reported() -> None:
             cancelled.append(record.order_key)
             raise
 
-    processor = KeyedBatchProcessor(workers=2, margin_ms=100)
+    processor = KeyedBatchProcessor(workers=2, margin_ms=100, clock=SteppedClock())
     assert run(processor, "ab", handler, Context(left_ms=200)) == 1
     assert cancelled == ["b"]
 
@@ -105,7 +106,7 @@ def test_a_handler_that_refuses_to_be_cancelled_settles_nothing() -> None:
         except asyncio.CancelledError:
             return
 
-    processor = KeyedBatchProcessor(margin_ms=100)
+    processor = KeyedBatchProcessor(margin_ms=100, clock=SteppedClock())
     assert run(processor, "ab", handler, Context(left_ms=200)) == 0
 
 
@@ -192,7 +193,7 @@ def test_a_coroutine_that_an_async_handler_forgot_to_await_is_a_failure() -> Non
 def test_each_thread_has_a_loop_of_its_own() -> None:
     """Lambda calls from one thread, but tests of a function need not."""
     processor = KeyedBatchProcessor()
-    together = threading.Barrier(2, timeout=30)
+    together = threading.Barrier(2, timeout=60)
 
     async def handler(record: Record) -> None:
         together.wait()  # both are in their handlers now

@@ -48,7 +48,7 @@ def test_a_bad_row_blocks_only_its_own_id():
 
 def test_ids_of_one_partition_key_run_concurrently():
     app, barrier = Deployment(key=row_id, workers=3), threading.Barrier(3)
-    app.function(lambda record: barrier.wait(10))(changes(1, 2, 3), Context())
+    app.function(lambda record: barrier.wait(60))(changes(1, 2, 3), Context())
     assert app.processor.outcome.handled == 3
 
 

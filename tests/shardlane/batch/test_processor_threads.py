@@ -16,7 +16,7 @@ from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, Record
 from tests.support.entries import Context, event_of, reported
 from tests.support.stepped_clock import SteppedClock
 
-PATIENCE_S = 10.0
+PATIENCE_S = 60.0
 """How long a test waits for what must happen at once; only a failing test waits that long."""
 
 
@@ -108,15 +108,21 @@ def test_a_key_that_backs_off_lets_the_others_go_on() -> None:
 
 
 def test_a_handler_that_overruns_is_reported_and_settles_nothing_later() -> None:
-    release, ended = threading.Event(), threading.Event()
+    started, release, ended = threading.Event(), threading.Event(), threading.Event()
+    clock = SteppedClock()
 
     def handler(record: Record) -> None:
-        if record.partition_key == "b":
+        if place(record) == 1:
+            started.set()
             release.wait(PATIENCE_S)
             ended.set()
+        elif place(record) == 2:  # The first record has the same key, so it is settled.
+            started.wait(PATIENCE_S)
+            clock.now_s += 0.16
+            release.wait(PATIENCE_S)
 
-    processor = KeyedBatchProcessor(workers=2, margin_ms=100)
-    assert run(processor, "ab", handler, Context(left_ms=200)) == 1
+    processor = KeyedBatchProcessor(workers=2, margin_ms=100, clock=clock)
+    assert run(processor, "aba", handler, Context(left_ms=200)) == 1
     release.set()
     assert ended.wait(PATIENCE_S)
     assert processor.outcome.handled == 1
@@ -125,10 +131,15 @@ def test_a_handler_that_overruns_is_reported_and_settles_nothing_later() -> None
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_handler_that_hangs_is_dropped(workers: int) -> None:
-    release = threading.Event()
+    clock, release = SteppedClock(), threading.Event()
+
+    def hang(record: Record) -> None:
+        clock.now_s += 0.16
+        release.wait(PATIENCE_S)
+
     policy = FailurePolicy.drop()
-    processor = KeyedBatchProcessor(workers=workers, margin_ms=100, on_failure=policy)
-    assert run(processor, "a", lambda _: release.wait(PATIENCE_S), Context(left_ms=200)) is None
+    processor = KeyedBatchProcessor(workers=workers, margin_ms=100, on_failure=policy, clock=clock)
+    assert run(processor, "a", hang, Context(left_ms=200)) is None
     release.set()
     assert processor.outcome.dropped == 1
     assert "HandlerTimeout: " in processor.outcome.first_failures[0].reason
@@ -250,8 +261,8 @@ def test_threads_start_nothing_once_the_invocation_has_failed() -> None:
 
     def handler(record: Record) -> None:
         calls.append(place(record))
-        clock.broken = True
         started.set()
+        clock.broken = True
         failed.wait(PATIENCE_S)
 
     processor = KeyedBatchProcessor(workers=2, clock=clock)

@@ -27,7 +27,7 @@ def test_a_run_leaves_a_blocked_thread_behind_and_checkpoints_the_rest(batches, 
     stream, leases, seen, unblocked = Stream(), SharedMemoryStore(), [], threading.Event()
     numbers = [stream.put(b"x")["SequenceNumber"] for _ in range(3)]
     subscription = stream.subscription(
-        leases=leases, on_failure=FailurePolicy.drop(), handler_timeout_s=None if cancels else 0.3
+        leases=leases, on_failure=FailurePolicy.drop(), handler_timeout_s=None if cancels else 3
     )
 
     def handle(given):
@@ -60,13 +60,14 @@ def test_a_task_that_blocks_the_loop_times_out_only_the_call_that_created_it(cap
     _, number = (
         stream.put(data, data.decode())["SequenceNumber"] for data in (b"waits", b"blocks")
     )
-    subscription = stream.subscription(leases=SharedMemoryStore(), handler_timeout_s=0.5)
+    subscription = stream.subscription(leases=SharedMemoryStore(), handler_timeout_s=3)
     unblocked = asyncio.Event()
 
     async def query_database():
-        for _ in range(500):
-            if "so the worker stops" not in caplog.text:
-                threading.Event().wait(0.01)
+        for _ in range(100 * TIMEOUT_S):
+            if "so the worker stops" in caplog.text:
+                break
+            threading.Event().wait(0.01)
         unblocked.set()
         subscription.stop()
 
@@ -87,7 +88,7 @@ def test_a_child_does_not_inherit_the_signal_handlers_of_the_application():
     subscription = stream.subscription()
 
     def handle(record):
-        child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+        child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(TIMEOUT_S,))
         child.start()
         child.terminate()
         child.join()
@@ -139,7 +140,8 @@ def test_a_child_that_outlives_the_worker_does_not_keep_the_status_port():
         with status_server(subscription, "127.0.0.1", 0) as port:
             child.start()
             assert started.wait(TIMEOUT_S)
-            assert httpx.get(f"http://127.0.0.1:{port}/health", trust_env=False).status_code == 503
+            url = f"http://127.0.0.1:{port}/health"
+            assert httpx.get(url, trust_env=False, timeout=TIMEOUT_S).status_code == 503
         with status_server(subscription, "127.0.0.1", port) as reused:
             assert reused == port
     finally:
@@ -163,7 +165,7 @@ def test_the_status_server_follows_the_subscription(monkeypatch):
 
     with (
         status_server(subscription, "127.0.0.1", 0) as port,
-        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60) as client,
     ):
         families = {x.name: x for x in text_string_to_metric_families(asyncio.run(main(client)))}
         assert families["shardlane_failures"].type == "counter"

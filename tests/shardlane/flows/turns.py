@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from random import Random
 
-PATIENCE_S = 30.0
+PATIENCE_S = 60.0
 """For a turn to end; only a test that hangs waits for it."""
 
 

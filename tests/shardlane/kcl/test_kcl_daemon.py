@@ -104,7 +104,7 @@ def start(request):
         child = subprocess.Popen(command, text=True, cwd=request.config.rootpath, **pipes)
         stack.enter_context(child)
         stack.callback(child.kill)
-        (timeout := threading.Timer(40, child.kill)).start()
+        (timeout := threading.Timer(120, child.kill)).start()
         stack.callback(timeout.cancel)
         return Daemon(child)
 

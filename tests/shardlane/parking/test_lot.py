@@ -1,18 +1,17 @@
 from __future__ import annotations
 
-from threading import Event
 from typing import Any
 
 import pytest
 
 from shardlane import ParkingLot, Record
-from shardlane.clock import SystemClock
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.lot import BEHIND, LostOwnership, OpenLot, Settled
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES, Behind, First, MemoryParkingStore
 from tests.shardlane.parking.lots import ALICE, CONSUMER
 from tests.support.entries import SHARD, sequence
 from tests.support.faulty_store import Outage
+from tests.support.silent_store import silent_store
 from tests.support.stepped_clock import SteppedClock
 
 
@@ -152,20 +151,13 @@ def test_who_lost_the_lease_is_told() -> None:
 
 def test_a_store_that_hangs_is_left_in_time() -> None:
     """An invocation has to answer before its time-out, whatever DynamoDB does."""
-    silence = Event()
-
-    class Silent(MemoryParkingStore):
-        blocking = True
-
-        def keys(self, *args) -> Any:
-            silence.wait()
-
-    clock = SystemClock()
-    begun_s = clock.monotonic_s()
-    with pytest.raises(StoreUnavailable, match="did not respond before the deadline"):
-        opened(Silent(), clock, until_s=begun_s + 0.05).first_page()  # type: ignore[arg-type]
-    assert clock.monotonic_s() - begun_s < 0.5
-    silence.set()
+    clock = SteppedClock(0)
+    with (
+        silent_store("keys", clock) as store,
+        pytest.raises(StoreUnavailable, match="did not respond before the deadline"),
+    ):
+        opened(store, clock, until_s=5).first_page()
+    assert clock.now_s == 5
 
 
 def test_who_comes_again_by_itself_tries_once() -> None:

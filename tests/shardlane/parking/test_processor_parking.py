@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -30,10 +29,11 @@ from shardlane.parking.stores import MemoryParkingStore, key_hash
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 from tests.support.entries import FIRST, Context, entry, event_of, reported
 from tests.support.faulty_store import Outage, hooked
+from tests.support.silent_store import silent_store
 from tests.support.stepped_clock import SteppedClock
 
 AT_ONCE = Backoff(first_ms=0, most_ms=0)
-PATIENCE_S = 10.0
+PATIENCE_S = 60.0
 
 
 class Handler:
@@ -248,43 +248,20 @@ def test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before() 
     assert 590 < sum(clock.slept_s) < 595
 
 
-class Closing(Context):
-    """Its time runs out, as a function's does."""
-
-    def __init__(self, left_ms: float) -> None:
-        super().__init__(left_ms)
-        self._end_s = time.monotonic() + left_ms / 1000
-
-    def get_remaining_time_in_millis(self) -> float:
-        return (self._end_s - time.monotonic()) * 1000
-
-
 @pytest.mark.parametrize("call", ["keys", "park_first"])
 @pytest.mark.parametrize("handler_is_async", [False, True])
 def test_an_invocation_answers_in_time_although_the_store_never_does(
     call: str, handler_is_async: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    silence = threading.Event()
-
-    def silent(name: str) -> None:
-        if name == call:
-            silence.wait(PATIENCE_S)
-
     async def handle_async(record: Record) -> None:
         raise RuntimeError("boom")
 
-    store, context = hooked(MemoryParkingStore(), silent), Closing(1_000)
-    type(store).blocking = True
+    clock = SteppedClock(0)
     handler: Any = handle_async if handler_is_async else Handler(0, 1)
-    response = process_partial_response(
-        event=event_of("ab"),
-        record_handler=handler,
-        processor=KeyedBatchProcessor(on_failure=parking(store)),
-        context=context,  # type: ignore[arg-type]
-    )
-    left_ms = context.get_remaining_time_in_millis()
-    silence.set()
-    assert left_ms > 0
+    with silent_store(call, clock) as store:
+        processor = KeyedBatchProcessor(on_failure=parking(store), clock=clock)
+        response = in_time(processor, "ab", handler, left_ms=60_000)
+    assert clock.now_s < 60
     assert reported(response) == 0
     assert "did not respond before the deadline" in caplog.text
 
@@ -473,17 +450,20 @@ def in_time(processor: KeyedBatchProcessor, keys: str, handler: Any, *, left_ms:
     )
 
 
-def overrunning(driver_name: str, release: threading.Event, hangs: str) -> Any:
+def overrunning(driver_name: str, release: threading.Event, clock: SteppedClock) -> Any:
+    """Key ``a`` hangs for 230 of 300 ms. With a margin of 150 ms, the processor waits for 225."""
     if driver_name == "event loop":
 
         async def handle_async(record: Record) -> None:
-            if record.order_key in hangs:
-                await asyncio.sleep(60)
+            if record.order_key == "a":
+                clock.now_s += 0.23
+                await asyncio.sleep(PATIENCE_S)
 
         return handle_async
 
     def handle(record: Record) -> None:
-        if record.order_key in hangs:
+        if record.order_key == "a":
+            clock.now_s += 0.23
             release.wait(PATIENCE_S)
 
     return handle
@@ -493,9 +473,11 @@ def overrunning(driver_name: str, release: threading.Event, hangs: str) -> Any:
 def test_a_handler_that_hangs_is_parked_with_the_reason(
     name: str, workers: int, store: MemoryParkingStore
 ) -> None:
-    release = threading.Event()
-    processor = KeyedBatchProcessor(workers=workers, on_failure=parking(store), margin_ms=150)
-    response = in_time(processor, "aab", overrunning(name, release, "a"), left_ms=300)
+    clock, release = SteppedClock(), threading.Event()
+    processor = KeyedBatchProcessor(
+        workers=workers, on_failure=parking(store), margin_ms=150, clock=clock
+    )
+    response = in_time(processor, "aab", overrunning(name, release, clock), left_ms=300)
     release.set()
     assert reported(response) == 1
     assert lot_of(store, "a") == [0]
@@ -510,7 +492,7 @@ def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
     def handler(record):
         clock.now_s += 0.2
         if record.partition_key == "b":
-            threading.Event().wait(30)
+            threading.Event().wait(PATIENCE_S)
 
     processor = KeyedBatchProcessor(on_failure=parking(store), clock=clock)
     assert reported(in_time(processor, "ab", handler, left_ms=600)) == 1
@@ -520,16 +502,16 @@ def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
 def test_a_hanging_handler_whose_key_is_quarantined_by_then_is_parked_behind(
     store: MemoryParkingStore,
 ) -> None:
-    release = threading.Event()
+    clock, release = SteppedClock(), threading.Event()
 
     def quarantine(name: str) -> None:
         if name == "park_first" and not store.keys(CONSUMER):
             store.park_first(parked_key("a"), parked(-1, "a"))
 
     processor = KeyedBatchProcessor(
-        workers=2, on_failure=parking(hooked(store, quarantine)), margin_ms=150
+        workers=2, on_failure=parking(hooked(store, quarantine)), margin_ms=150, clock=clock
     )
-    response = in_time(processor, "a", overrunning("threads", release, "a"), left_ms=300)
+    response = in_time(processor, "a", overrunning("threads", release, clock), left_ms=300)
     release.set()
     assert reported(response) is None
     assert lot_of(store, "a") == [-1, 0]

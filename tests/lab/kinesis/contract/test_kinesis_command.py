@@ -25,11 +25,11 @@ def served(*options: str | Path) -> Iterator[dict[str, str]]:
     try:
         process.stdout.readline()
         line = process.stdout.readline()
-        assert line.startswith("  export "), line + process.communicate(timeout=10)[1]
+        assert line.startswith("  export "), line + process.communicate(timeout=60)[1]
         yield dict(word.split("=", 1) for word in shlex.split(line)[1:])
     finally:
         process.terminate()
-        process.communicate(timeout=10)
+        process.communicate(timeout=60)
 
 
 @contextmanager

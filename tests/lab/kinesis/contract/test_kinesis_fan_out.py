@@ -280,6 +280,8 @@ def test_a_consumer_gets_2_mebibytes_a_second_of_a_shard(make_service: MakeServi
     while len(received(feed)) < 16:
         service.advance(0.25)
         ran_s += 0.25
+        due = min(16, int(2 + 2 * (ran_s - 0.25)))  # A slow reader must not fall behind the clock.
+        service.until(lambda due=due: len(received(feed)) >= due)
         service.settle()
     assert ran_s == pytest.approx((16 - 2) / 2, abs=0.6)
 

@@ -24,7 +24,7 @@ from tests.lab.kinesis.contract.garbage import CBOR, Garbage
 from tests.lab.kinesis.contract.through_boto3 import LoopThread
 
 SECONDS = float(os.environ.get("FUZZ_SECONDS", "8"))
-ANSWER_S = 5.0
+ANSWER_S = 60.0
 
 
 class Connection:
@@ -100,7 +100,7 @@ def test_calls_that_make_no_sense_get_the_services_error(threads: LoopThread) ->
     seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
     garbage, statuses = Garbage(seed), list[int]()
     deadline_s = time.monotonic() + SECONDS * 0.75
-    while time.monotonic() < deadline_s:
+    while len(statuses) < 500 or time.monotonic() < deadline_s:
         statuses += fuzz_round(threads, garbage, seed)
     share = statuses.count(200) / len(statuses)
     assert 0.02 < share < 0.9, f"seed {seed}: {share:.0%} got past the checks"
@@ -133,7 +133,7 @@ async def fuzz_bytes(seed: int, seconds: float, caplog: pytest.LogCaptureFixture
     sent = 0
     deadline_s = time.monotonic() + seconds
     try:
-        while time.monotonic() < deadline_s:
+        while sent <= 100 or time.monotonic() < deadline_s:
             seeds = [request, PREFACE + settings * 3, garbage.random.randbytes(200)]
             data = garbage.random.choice(seeds)
             keep = len(PREFACE) if data.startswith(PREFACE) else 0

@@ -54,7 +54,7 @@ def send(
     server: Server, body: bytes, headers: dict[str, str], method: str = "POST", path: str = "/"
 ) -> tuple[int, dict[str, str], bytes]:
     """Status, headers (names in lower case) and body of one request on one connection."""
-    with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=60)) as connection:
         connection.request(method, path, body, headers)
         answer = connection.getresponse()
         named = {name.lower(): value for name, value in answer.getheaders()}
@@ -155,7 +155,7 @@ def test_several_violations_come_in_one_error(server: Server) -> None:
 def test_a_body_over_the_cap_is_refused(server: Server) -> None:
     """Before it is read to its end: the client sees the answer or a closed connection."""
     head = b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 99999999999\r\n\r\n"
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(head)
         try:
             for _ in range(40):
@@ -167,10 +167,10 @@ def test_a_body_over_the_cap_is_refused(server: Server) -> None:
 
 @pytest.mark.parametrize("text", [b"hello\r\n\r\n", b"\x00\x01\x02", b"PRI * HTTP/3.0\r\n\r\n"])
 def test_what_is_not_http_is_refused(server: Server, text: bytes) -> None:
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(text)
         assert raw.recv(100).startswith(b"HTTP/1.1 400 ")
-        raw.settimeout(10)
+        raw.settimeout(60)
         while raw.recv(1000):
             pass  # and the connection ends
 
@@ -185,7 +185,7 @@ def test_requests_of_one_connection_are_answered_in_their_order(server: Server) 
         f"content-length: 2\r\n\r\n{{}}"
     ).encode()
     bad = one.replace(b"ListStreams", b"ListStorms_")
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         data = one + bad + one
         for start in range(0, len(data), 37):
             raw.sendall(data[start : start + 37])
@@ -202,7 +202,7 @@ def test_a_large_body_may_wait_for_continue(server: Server) -> None:
         f"POST / HTTP/1.1\r\nhost: x\r\nx-amz-target: {TARGET}ListStreams\r\n"
         f"content-length: 2\r\nexpect: 100-continue\r\n\r\n"
     ).encode()
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(head)
         assert raw.recv(1000) == b"HTTP/1.1 100 Continue\r\n\r\n"
         raw.sendall(b"{}")
@@ -250,7 +250,7 @@ def h2_request(raw: socket.socket, target: str, body: bytes) -> tuple[dict[str, 
 
 
 def test_http2_with_prior_knowledge_on_the_same_port(server: Server) -> None:
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         headers, answer = h2_request(raw, "ListStreams", b"{}")
     assert headers[":status"] == "200"
     assert json.loads(answer)["StreamNames"] == []
@@ -258,14 +258,14 @@ def test_http2_with_prior_knowledge_on_the_same_port(server: Server) -> None:
 
 def test_an_http2_answer_larger_than_the_window_arrives_whole(server: Server) -> None:
     call(server, "CreateStream", {"StreamName": "orders", "ShardCount": 1000})
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         _, answer = h2_request(raw, "ListShards", b'{"StreamName": "orders"}')
     assert len(answer) > 200_000
     assert len(json.loads(answer)["Shards"]) == 1000
 
 
 def test_broken_http2_ends_the_connection(server: Server) -> None:
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         headers_of_nonsense = b"\x00\x00\x04\x01\x04\x00\x00\x00\x01abcd"
         raw.sendall(PREFACE + headers_of_nonsense)
         while raw.recv(1000):
@@ -369,7 +369,7 @@ def test_a_subscription_is_a_stream_of_frames(server: Server, kind: str) -> None
     }
     body = json.dumps(request).encode() if kind == JSON else cbor2.dumps(request)
     headers = {"X-Amz-Target": TARGET + "SubscribeToShard", "Content-Type": kind}
-    with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=10)) as connection:
+    with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=60)) as connection:
         connection.request("POST", "/", body, headers)
         answer = connection.getresponse()
         assert answer.getheader("content-type") == "application/vnd.amazon.eventstream"
@@ -396,7 +396,7 @@ def test_tls_offers_http2_first(threads: LoopThread, tmp_path: Path) -> None:
     context.set_alpn_protocols(["h2", "http/1.1"])
     try:
         with (
-            socket.create_connection(("127.0.0.1", server.port), timeout=10) as plain,
+            socket.create_connection(("127.0.0.1", server.port), timeout=60) as plain,
             context.wrap_socket(plain, server_hostname="localhost") as raw,
         ):
             assert raw.selected_alpn_protocol() == "h2"
@@ -464,8 +464,8 @@ def test_a_late_answer_holds_up_no_other(server: Server) -> None:
         f"POST / HTTP/1.1\r\nhost: x\r\nx-amz-target: {TARGET}ListStreams\r\n"
         f"content-length: 2\r\n\r\n{{}}"
     ).encode()
-    give_up_s = time.monotonic() + 10
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    give_up_s = time.monotonic() + 60
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(request)
         while b'"fired": 1' not in send(server, b"", {}, "GET", "/_shardlane/faults")[2]:
             assert time.monotonic() < give_up_s
@@ -489,7 +489,7 @@ def test_it_listens_on_one_address_only(server: Server) -> None:
 
 def test_stopping_ends_open_connections(threads: LoopThread) -> None:
     server = Server(threads)
-    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=10)) as raw:
+    with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(b"POST / HTTP/1.1\r\n")
         server.stop()
         try:

@@ -22,7 +22,7 @@ from tests.lab.kinesis.contract.service import EventFeed, Refused
 
 T = TypeVar("T")
 
-PATIENCE_S = 10.0
+PATIENCE_S = 60.0
 """Real seconds for something that is due to come over the socket."""
 
 
@@ -52,7 +52,7 @@ def boto3_client(port: int, **config: Any) -> Any:
         aws_access_key_id="local",
         aws_secret_access_key="local",
         config=Config(
-            retries={"total_max_attempts": 1}, parameter_validation=False, read_timeout=20, **config
+            retries={"total_max_attempts": 1}, parameter_validation=False, read_timeout=60, **config
         ),
     )
 

@@ -35,7 +35,7 @@ processor = KeyedBatchProcessor(
     workers=int(sys.argv[2]), on_failure=FailurePolicy.drop(),
     interrupt_on_timeout=len(sys.argv) > 3
 )
-end_s = time.monotonic() + 2
+end_s = time.monotonic() + (2 if len(sys.argv) > 3 else 6)
 left_ms = lambda: (end_s - time.monotonic()) * 1000
 context = types.SimpleNamespace(get_remaining_time_in_millis=left_ms)
 

@@ -38,7 +38,7 @@ from tests.shardlane.consumer.sim.stage import SharedMemoryStore
 T = TypeVar("T")
 
 STREAM = "orders"
-PATIENCE_S = 30.0
+PATIENCE_S = 60.0
 SHARD = "shardId-000000000000"
 
 RULES = SubscriptionRules(floor_s=0.3, in_use_s=0.1, backoff=Backoff(first_ms=10, most_ms=100))

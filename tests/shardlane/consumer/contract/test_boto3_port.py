@@ -16,7 +16,7 @@ import boto3
 import pytest
 from botocore.exceptions import BotoCoreError
 
-from shardlane.consumer.aws.kinesis import Boto3Kinesis
+from shardlane.consumer.aws.kinesis import TIMEOUT_S, Boto3Kinesis
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
 from shardlane_lab.kinesis.faults import Fault, FaultKind, FaultPlan
 from shardlane_lab.kinesis.model import Kinesis
@@ -29,7 +29,7 @@ OPTIONS: dict[str, Any] = {
     "aws_access_key_id": "local",
     "aws_secret_access_key": "local",
 }
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
 
 
 class Service:
@@ -223,11 +223,12 @@ def test_without_a_region_or_with_a_profile_that_is_not_there(
 
 
 def test_the_service_tells_its_time_with_its_answers(caplog: pytest.LogCaptureFixture) -> None:
-    async def scene(service: Service) -> float:
+    async def scene(service: Service) -> None:
+        before_ms = time.time() * 1000
         await service.port.call("ListShards", {"StreamName": "s"})
-        return service.port.service_ms() - time.time() * 1000
+        assert before_ms - 1_500 <= service.port.service_ms() <= time.time() * 1000 + 500
 
-    assert -1_500 <= served(scene) <= 500
+    served(scene)
     assert not caplog.records  # an answer without a Date is warned of
 
 
@@ -270,7 +271,7 @@ def test_a_read_that_is_blocked_ends_when_it_is_closed() -> None:
         return time.monotonic() - began_s
 
     silence = Fault(kind=FaultKind.SILENCE, after=1)
-    assert served(scene, silence) < 2
+    assert served(scene, silence) < TIMEOUT_S / 2  # The read did not end by its own timeout.
 
 
 def test_closing_again_and_closing_what_has_ended_is_no_matter() -> None:

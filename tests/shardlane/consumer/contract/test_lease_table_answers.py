@@ -16,7 +16,7 @@ from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
 from tests.shardlane.consumer.contract.http_peer import Peer, answer, serving
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER, STREAM
 
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
 OPTIONS: dict[str, Any] = {
     "region_name": "eu-west-1",
     "aws_access_key_id": "local",

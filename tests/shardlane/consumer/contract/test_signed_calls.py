@@ -70,7 +70,7 @@ async def stream(*faults: Fault, tls: Any = None) -> AsyncIterator[Stream]:
 async def port(url: str, **options: Any) -> AsyncIterator[Boto3Kinesis]:
     made = Boto3Kinesis(endpoint_url=url, **{**OPTIONS, **options})
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(60):
             yield made
     finally:
         await made.close()

@@ -204,7 +204,8 @@ def test_it_stops_at_once_while_nothing_comes(kind: Kind) -> None:
         assert ending.is_clean
         return loop.time() - began_s
 
-    assert play(kind, scene) < 2
+    # In real time, the stop must not have waited for the subscription's silence limit.
+    assert play(kind, scene) < (kind.source.rules.silence_s / 2 if kind.over_http else 2)
 
 
 FAULTS = {

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from shardlane_lab.experiment.process import local_environment
 
-PATIENCE_S = 60.0
+PATIENCE_S = 120.0
 """For what happens at once on an idle machine."""
 
 

@@ -15,7 +15,7 @@ import boto3
 
 from shardlane_lab.experiment.process import local_environment
 
-ACTIVE_WITHIN_S = 30.0
+ACTIVE_WITHIN_S = 60.0
 
 
 class LocalServices:

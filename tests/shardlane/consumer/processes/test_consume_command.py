@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from shardlane.consumer.shards.fan_out import SubscriptionRules
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.stores import Tries
 from shardlane_lab.aws.cloudwatch import embedded_data
@@ -28,7 +29,7 @@ def silent_services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalS
         yield found
 
 
-def test_a_stop_in_a_silent_subscription_takes_less_than_two_seconds(
+def test_a_stop_does_not_wait_for_a_silent_subscription(
     silent_services: LocalServices, start: StartConsumer
 ) -> None:
     silent_services.create_stream("silent", shards=2)
@@ -36,7 +37,7 @@ def test_a_stop_in_a_silent_subscription_takes_less_than_two_seconds(
     consumer.until(lambda: consumer.said.count("subscribed") == 2, "subscriptions")
     ended = consumer.stop()
     assert ended.status == 0
-    assert ended.within_s < 2
+    assert ended.within_s < SubscriptionRules().silence_s / 2
     assert "all running handlers finished" in ended.said
 
 

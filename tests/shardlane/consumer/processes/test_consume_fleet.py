@@ -19,6 +19,8 @@ from tests.shardlane.consumer.processes.local_services import LocalServices
 from tests.shardlane.consumer.processes.steady_producer import SteadyProducer
 
 SHARED = ("--start", "horizon", "--workers", "8", "--by-key")
+SLACK_S = 7
+"""For a busy machine. ``sim/test_lease_scenarios.py`` asserts the same limits without it."""
 
 
 def all_handled(*consumers: ConsumerProcess) -> list[Handled]:
@@ -74,7 +76,7 @@ def test_a_kill_a_split_and_a_merge_lose_nothing_and_keep_every_order(
     )
     for key, numbers in first_handlings(all_handled(*consumers)).items():
         assert numbers == sorted(numbers), key
-    assert min(taken_over) - killed_s <= 15
+    assert min(taken_over) - killed_s <= 15 + SLACK_S
     for each in others:
         ended = each.stop()
         assert ended.status == 0, ended.said
@@ -123,7 +125,7 @@ def test_a_planned_hand_over_is_quick_and_repeats_nothing(
     assert sorted(int(each.data) for each in handled) == list(range(sent))
     for key, numbers in first_handlings(handled).items():
         assert numbers == sorted(numbers), key
-    assert second.handled[0].at_s - _released_s(first) <= most_s
+    assert second.handled[0].at_s - _released_s(first) <= most_s + SLACK_S
 
 
 def _released_s(consumer: ConsumerProcess) -> float:

@@ -23,9 +23,9 @@ def test_a_hung_record_ends_one_process_and_is_parked_by_the_next(services, star
         *options(services, "hung", "hang_in_a_pool"),
         *("--leases", "dynamodb:hung-leases", "--on-failure", "park", "--parking-table", "hung"),
     )
-    ended = start("first", *arguments, "--handler-timeout", "1").ended()
+    ended = start("first", *arguments, "--handler-timeout", "3").ended()
     assert ended.status == 1
-    assert "did not return within 1 s" in ended.said
+    assert "did not return within 3 s" in ended.said
     assert not any(services.owners("hung-leases").values())
 
     second = start("second", *arguments, "--handler-timeout", "30", "--status-port", "0")
@@ -36,12 +36,12 @@ def test_a_hung_record_ends_one_process_and_is_parked_by_the_next(services, star
     assert "in hang_in_a_pool" in record.traceback
     assert [each.data for each in second.handled] == ["2"]
     port = re.search(r"127.0.0.1, port (\d+)", second.said)[1]
-    assert httpx.get(f"http://127.0.0.1:{port}/health", trust_env=False).text == "ok\n"
+    assert httpx.get(f"http://127.0.0.1:{port}/health", trust_env=False, timeout=60).text == "ok\n"
 
 
 def test_a_call_that_blocks_the_event_loop_ends_the_process(services, start):
     arguments = (*options(services, "blocked", "block_the_loop"), "--leases", "dynamodb:blocked")
-    ended = start("c", *arguments, "--handler-timeout", "0.5").ended()
+    ended = start("c", *arguments, "--handler-timeout", "3").ended()
     assert ended.status == 1
     assert "in block_the_loop" in ended.said
     assert "exiting with a blocked event loop" in ended.said

@@ -11,7 +11,7 @@ import pytest
 
 from shardlane.consumer import LeaseTimings, Tuning, by_key, workers
 from shardlane.consumer.supervision.gate import gate_of_loop
-from tests.shardlane.consumer.realtime import Stream, running
+from tests.shardlane.consumer.realtime import TIMEOUT_S, Stream, running
 
 
 def test_blocking_line_is_reported_once_and_handlers_stay_on_the_loop(caplog):
@@ -136,7 +136,7 @@ def test_threads_continue_while_the_application_computes_on_the_loop():
         proceed.acquire()
 
     def compute_until(condition):
-        until_s = time.monotonic() + 5
+        until_s = time.monotonic() + TIMEOUT_S
         while not condition() and time.monotonic() < until_s:
             pass
 

@@ -12,7 +12,7 @@ from tests.shardlane.parking.lots import CONSUMER
 from tests.shardlane.parking.redrive.test_redrive import Billing
 
 FUNCTION = """
-import pickle, sys, threading
+import os, pickle, sys, threading
 from pathlib import Path
 from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane.parking.redrive import redrive_event
@@ -24,6 +24,14 @@ store, calls = failed_together(names(7)), []
 def save(method):
     items = [(key, store.parked(CONSUMER, key.key_hash)) for key in store.keys(CONSUMER)]
     Path(sys.argv[1]).write_bytes(pickle.dumps(items))
+
+def exit_after_the_report(status, end_process=os._exit):
+    for thread in threading.enumerate():
+        if thread.name == "shardlane-timeout":
+            thread.join()
+    end_process(status)
+
+os._exit = exit_after_the_report
 
 def charge(record):
     calls.append(record)
