@@ -174,13 +174,18 @@ def take(seen: Lease, start_ms: int | None = None) -> Act:
 
 
 @pytest.mark.parametrize(
-    "before",
-    [FREE, replace(MINE, owner=OTHER), MINE, ASKED_FOR],
-    ids=["free", "expired", "granted", "in a hand-over"],
+    ("before", "switches"),
+    [
+        (FREE, 0),
+        (replace(MINE, owner=OTHER), 1),
+        (MINE, 0),
+        (replace(MINE, checkpoint_owner=OTHER), 1),
+        (replace(MINE, owner=OTHER, checkpoint_owner=ME), 1),
+    ],
+    ids=["free", "expired", "granted", "never handed over", "never taken over"],
 )
-def test_take_moves_owner_and_counter_and_ends_a_hand_over(store: Leases, before: Lease) -> None:
+def test_take_moves_owner_and_counter_and_ends_a_hand_over(store, before, switches):
     answer, after = store.on(before, take(before))
-    switches = int(before.owner not in (None, ME))
     expected = replace(
         before,
         owner=ME,

@@ -20,6 +20,7 @@ from shardlane.consumer.leases.model import (
     Refused,
     StreamIdentity,
     Unknown,
+    is_switch,
 )
 from shardlane.consumer.leases.table_setup import usable_table, warn_of_low_capacity
 from shardlane.consumer.threads import DaemonPool
@@ -308,8 +309,8 @@ class DynamoDBLeaseTable:
         else:
             condition += " AND leaseOwner = :seen"
             values[":seen"] = seen.owner
-            if seen.owner != me:
-                sets["ownerSwitchesSinceCheckpoint"] = seen.switches + 1
+        if is_switch(seen, me):
+            sets["ownerSwitchesSinceCheckpoint"] = seen.switches + 1
         return await self._update(seen.shard_id, sets, ["checkpointOwner"], condition, values)
 
     async def hand_off(self, shard_id: str, owner: str, me: str) -> Answer:

@@ -175,6 +175,14 @@ def written(row: Lease, change: Change) -> Lease:
     return replace(row, owner=None) if change.give_up else row
 
 
+def is_switch(row: Lease, me: str) -> bool:
+    """Whether a TAKE replaces a holder that never released the lease.
+
+    During a handover, ``owner`` is already the worker that asked, so it may be ``me``.
+    """
+    return row.owner not in (None, me) or row.checkpoint_owner is not None
+
+
 def taken(row: Lease, me: str, stream_created_ms: int, start_ms: int | None) -> Lease:
     """The row after a TAKE. ``start_ms`` is kept only if the row has none."""
     return replace(
@@ -182,7 +190,7 @@ def taken(row: Lease, me: str, stream_created_ms: int, start_ms: int | None) -> 
         owner=me,
         checkpoint_owner=None,
         counter=row.counter + 1,
-        switches=row.switches + (row.owner not in (None, me)),
+        switches=row.switches + is_switch(row, me),
         stream_created_ms=stream_created_ms,
         start_ms=start_ms if row.start_ms is None else row.start_ms,
     )
