@@ -10,8 +10,11 @@ from typing import Any
 from shardlane.errors import SettingsError
 from shardlane.support.validation import invalid
 
-_creating = threading.Lock()
-"""A session is not thread-safe, and the application may pass the same one to several objects."""
+_creating = threading.RLock()
+"""A session is not thread-safe, and the application may pass the same one to several objects.
+
+The lock is reentrant because its holder may fork: gevent does so to run a ``credential_process``.
+"""
 
 if hasattr(os, "register_at_fork"):
     # A child must not inherit the lock from a thread that exists only in its parent.
