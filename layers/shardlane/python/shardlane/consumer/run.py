@@ -352,8 +352,13 @@ class Run:
         if self.parking is None:
             await coordinator.stop()
             return
-        await asyncio.gather(coordinator.stop(), self.parking.redriver.stop(self._timings.drain_s))
-        await self.parking.delete_crash_markers(self._timings.answer_s)
+        redriver, timings = self.parking.redriver, self._timings
+        cut_off = self._loop.call_later(timings.queued_drain_s, redriver.cut_off)
+        try:
+            await asyncio.gather(coordinator.stop(), redriver.stop(timings.drain_s))
+        finally:
+            cut_off.cancel()
+        await self.parking.delete_crash_markers(timings.answer_s)
 
     async def _end(
         self, coordinator: LeaseCoordinator, work: Sequence[asyncio.Task[Any]], *, skips_drain: bool

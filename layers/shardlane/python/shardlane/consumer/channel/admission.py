@@ -38,7 +38,7 @@ class Admission:
     on_shard_blocked: Callable[[], None]
     """Called when a shard pauses or reaches its limit of unsettled records."""
     turns: deque[ShardProgress] = field(default_factory=deque)
-    """Shards with a backlog or with displaced records, in round-robin order."""
+    """Shards with a backlog or with displaced records. The one that has waited longest is first."""
     slots: int = field(init=False)
     """``channel_records`` as a finite number, which can be divided into shares."""
 
@@ -67,10 +67,11 @@ class Admission:
             self._fill(self.headroom.max_records, self.headroom.max_lane_records)
 
     def _fill(self, slots: int, max_lane_records: int | None) -> None:
+        """A shard that is passed over keeps its place, so it is the next to get room in a lane."""
         turns, lanes = self.turns, self.lanes
         passed_over = 0
         while passed_over < len(turns) and lanes.waiting < slots:
-            shard, before = turns[0], lanes.waiting
+            shard, before = turns[passed_over], lanes.waiting
             # This runs every few records, and a comparison is much cheaper than min or max.
             free, unused = slots - before, (slots // len(turns) or 1) - shard.waiting
             count = free if free < unused else unused
@@ -80,14 +81,16 @@ class Admission:
             elif count > 0 and not shard.paused:
                 room = self.bounds.unsettled_records - len(shard.arrived)
                 self._admit(shard, count if count < room else room, has_room)
-            if shard.backlog or shard.displaced:
-                passed_over = 0 if lanes.waiting > before else passed_over + 1
-                turns.rotate(-1)
-            else:
-                passed_over = 0
-                turns.popleft()
+            if not (shard.backlog or shard.displaced):
+                del turns[passed_over]
+                passed_over = 0  # The shares of the other shards have grown.
                 if shard.ended:
                     shard.wake()
+            elif lanes.waiting > before:
+                del turns[passed_over]
+                turns.append(shard)
+            else:
+                passed_over += 1
 
     def discard(self, shard: ShardProgress, keep: Collection[Delivery] = ()) -> None:
         """Drop a halted shard's backlog, and its displaced records except those in ``keep``.

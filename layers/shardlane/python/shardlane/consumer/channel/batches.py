@@ -19,6 +19,8 @@ class BatchChannel(Channel):
         super().__init__(*arguments, **options)
         self._collectors: dict[int, Callable[[], None]] = {}
         """For each lane whose worker is waiting, the function that wakes it."""
+        self._cut_off: list[ShardProgress] = []
+        """Shards that were cut off while workers held some of their records."""
 
     def take_batch(self, lane: int, limit: int, wake: Callable[[], None]) -> list[Delivery]:
         """Start up to ``limit`` records of a lane. ``confirm`` must follow.
@@ -44,6 +46,11 @@ class BatchChannel(Channel):
                 self._collectors[lane] = wake
             return batch
 
+    def stop_collecting(self, lane: int) -> None:
+        """Forget the ``wake`` of a worker that begins its calls, so that an idle one is woken."""
+        with self._lock:
+            self._collectors.pop(lane, None)
+
     def can_grow(self, shards: Collection[ShardProgress]) -> bool:
         """Return whether each shard can deliver more records before its open batch is settled."""
         with self._lock:
@@ -66,6 +73,22 @@ class BatchChannel(Channel):
                 each.state = "abandoned"
             for shard in dict.fromkeys(each.shard for each in draining):
                 self._halt(shard)
+
+    def cut_off(self, shard: ShardProgress) -> None:
+        super().cut_off(shard)
+        with self._lock:
+            self._cut_off.append(shard)
+
+    def release_cut_off(self, lane: int) -> None:
+        """Release the records that a worker holds of shards that were cut off.
+
+        The worker must be between two calls. Its next calls may be long, and for other shards.
+        """
+        with self._lock:
+            if self._cut_off:
+                held = [x for shard in self._cut_off for x in shard.arrived if x.state == "running"]
+                self._cut_off = list(dict.fromkeys(x.shard for x in held if x.lane != lane))
+                self._release(*(x for x in held if x.lane == lane))
 
     # --- with the lock held -----------------------------------------------------------------
 

@@ -38,7 +38,7 @@ _REFILL_INTERVAL_S = 0.001
 class Channel:
     """Schedules records in ``lanes`` lanes that each run ``width`` at a time. Thread-safe.
 
-    ``drain_s`` is the time that a stop has for the queued records.
+    ``drain_s`` is the time that a stop has, which limits how far the channel grows.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class Channel:
             on_shard_blocked=self._wake_open_batches,
         )
         self._refill_at = self._admission.slots // 2
-        self._next_refill_s = -inf
+        self._next_refill_s = self._next_search_s = -inf
         self._idle: deque[Callable[[], None]] = deque()
         """For each idle worker, the function that wakes it."""
 
@@ -142,7 +142,7 @@ class Channel:
         If no record can start, return None and call ``wake`` when that may have changed.
         """
         with self._lock:
-            lanes, admission = self._lanes, self._admission
+            lanes, admission, was_idle = self._lanes, self._admission, done is None
             if done is not None:
                 self.handled += 1
                 done.shard.settle(done)
@@ -160,12 +160,16 @@ class Channel:
                     self._next_refill_s = now_s + _REFILL_INTERVAL_S
                 delivery, done = lanes.start_next(done, now_s), None
                 if delivery is None:
-                    admission.fill()
-                    if not lanes.ready:
-                        admission.extend()
-                    if not lanes.ready:
+                    if not self._find_work():
                         break
-                elif now_s >= delivery.shard.deadline_s:
+                    continue
+                # The call may be long, and the idle workers must not wait for its end.
+                may_search = self._idle and (was_idle or now_s >= self._next_search_s)
+                if may_search and admission.turns and not lanes.ready:
+                    self._find_work()
+                    now_s = self._clock_s()
+                    self._next_search_s = now_s + _REFILL_INTERVAL_S
+                if now_s >= delivery.shard.deadline_s:
                     self._halt(delivery.shard, close=True, lost=True)
                     self._release(delivery)
                 else:
@@ -218,6 +222,8 @@ class Channel:
             draining = {x: x.to_finish() for x in {each.shard for each in deliveries} if x.halted}
             confirmed, released = [], []
             for each in deliveries:
+                if each.state == "abandoned":
+                    continue
                 shard = each.shard
                 blocked = lanes.aside and not shard.is_redrive and lanes.is_blocked(each)
                 if (
@@ -310,6 +316,12 @@ class Channel:
         with self._lock:
             self._halt(shard)
 
+    def cut_off(self, shard: ShardProgress) -> None:
+        """Start no more records of a shard. Its running calls still move the watermark."""
+        with self._lock:
+            shard.cut_off = True
+            self._halt(shard)
+
     def is_idle(self, shard: ShardProgress) -> bool:
         """Return whether a halted shard is drained, or notify it later."""
         with self._lock:
@@ -340,6 +352,13 @@ class Channel:
 
     # --- with the lock held -----------------------------------------------------------------
 
+    def _find_work(self) -> bool:
+        """Admit records for a worker that has none. Return whether one can start."""
+        self._admission.fill()
+        if not self._lanes.ready:
+            self._admission.extend()
+        return bool(self._lanes.ready)
+
     def _add_idle(self, wake: Callable[[], None]) -> None:
         if self.stopped:
             wake()
@@ -356,8 +375,9 @@ class Channel:
 
     def _release(self, *deliveries: Delivery) -> None:
         for each in deliveries:
-            each.state = "abandoned"
-            self._lanes.finish(each)
+            if each.state != "abandoned":
+                each.state = "abandoned"
+                self._lanes.finish(each)
         # The watermark can never pass these records, and no later record of their keys may start.
         # A shard that is not draining anyway must therefore restart from its checkpoint.
         for shard in dict.fromkeys(each.shard for each in deliveries):
@@ -366,6 +386,7 @@ class Channel:
 
     def _halt(self, shard: ShardProgress, *, close: bool = False, lost: bool = False) -> None:
         shard.halted = True
+        shard.cut_off |= close
         shard.closed |= close
         shard.lost |= lost
         keep = shard.to_finish()

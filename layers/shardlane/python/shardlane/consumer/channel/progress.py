@@ -66,7 +66,7 @@ class Delivery:
     def is_left_behind(self) -> bool:
         """Whether another attempt is up to the shard's next owner."""
         keeps_failing = self.postponements > MAX_DRAIN_POSTPONEMENTS
-        return self.shard.closed or (self.shard.halted and keeps_failing)
+        return self.shard.cut_off or (self.shard.halted and keeps_failing)
 
     @property
     def sequence_number(self) -> str:
@@ -134,8 +134,10 @@ class ShardProgress:
     """The reader has offered the shard's last record."""
     halted: bool = False
     """Nothing more is read. Only the records in ``to_finish`` still start."""
+    cut_off: bool = False
+    """Halted, and nothing starts any more. Running handlers still move the watermark."""
     closed: bool = False
-    """Nothing starts, and running handlers no longer move the watermark."""
+    """Cut off, and running handlers no longer move the watermark."""
     lost: bool = False
     """Closed because another process may own the lease."""
     watched: bool = False
@@ -164,6 +166,11 @@ class ShardProgress:
     def running(self) -> int:
         """The number of running handlers. Statistics may read this without the lock."""
         return sum(each.state == "running" for each in self.arrived.copy())
+
+    @property
+    def repeats(self) -> int:
+        """The number of settled records beyond the watermark. It may be read without the lock."""
+        return sum(each.state == "settled" for each in self.arrived.copy())
 
     def is_full(self, bounds: Bounds) -> bool:
         return (
@@ -201,7 +208,7 @@ class ShardProgress:
         """
         found: set[Delivery] = set()
         before: list[Delivery] = []
-        for each in () if self.closed else self.arrived:
+        for each in () if self.cut_off else self.arrived:
             if each.state == "abandoned" or (
                 each.state == "backing off" and each.postponements > MAX_DRAIN_POSTPONEMENTS
             ):

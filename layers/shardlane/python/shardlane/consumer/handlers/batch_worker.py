@@ -98,10 +98,13 @@ class BatchWorker:
                 None if until_s == inf else until_s
             ):
                 break
+        channel.stop_collecting(self.lane)
         return batch
 
     async def _retry_alone(self, deliveries: Sequence[Delivery]) -> None:
         for each in deliveries:
+            if each.is_finished:  # Its shard was cut off during an earlier call.
+                continue
             is_blocked = each.postponements > MAX_DRAIN_POSTPONEMENTS
             if is_blocked and self._clock_s() < self._next_lone_retry_s:
                 self.failures.postpone(each, 1000 * _LONE_RETRY_INTERVAL_S)
@@ -119,6 +122,7 @@ class BatchWorker:
                 await self._back_off(batch, wait_s, self._outages)
             call = batch.calls.popleft()
             await asyncio.sleep(0)  # Let the loop renew the leases, however busy the handler is.
+            self.channel.release_cut_off(self.lane)
             if (size := await self.failures.screening.max_call_size(call)) < len(call):
                 batch.split(call, size)
             elif len(call) == 1:
@@ -203,6 +207,7 @@ class BatchWorker:
         """Wait, without making a stop or a handover wait for the end of an outage."""
         until_s = self._clock_s() + wait_s
         while any(batch.calls) and (left_s := until_s - self._clock_s()) > 0:
+            self.channel.release_cut_off(self.lane)
             if waits > MAX_DRAIN_POSTPONEMENTS or not self.failures.fits_drain(wait_s):
                 self.channel.release_queued(self.lane)
                 halted = {x for call in batch.calls for x in call if x.shard.halted}

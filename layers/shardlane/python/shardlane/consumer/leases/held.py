@@ -30,7 +30,8 @@ class LeaseTimings:
         scan_s: Interval between scans of the lease table, ± 20 %. It doubles above 500 leases.
         checkpoint_s: Minimum interval between checkpoints of a shard.
         listing_s: Interval between ListShards calls, ± 20 %.
-        drain_s: How long running handlers have to finish at a handover or shutdown.
+        drain_s: How long running handlers have to finish at a handover or shutdown. Queued
+            records start only in its first half.
 
     Raises:
         SettingsError: A value is out of range, or ``margin_s`` leaves no time to renew the lease.
@@ -67,6 +68,11 @@ class LeaseTimings:
     def answer_s(self) -> float:
         """Timeout of a lease table request. By default, two attempts fit before the deadline."""
         return self.ttl_s / 4
+
+    @property
+    def queued_drain_s(self) -> float:
+        """How long queued records still start in a drain. Their calls get the rest of it."""
+        return self.drain_s / 2
 
     @property
     def many_leases(self) -> int:

@@ -242,6 +242,11 @@ class Redriver:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=within_s)
 
+    def cut_off(self) -> None:
+        """Start none of the records that are already in the channel. They stay parked."""
+        for shard in self._errors:
+            self.channel.cut_off(shard)
+
     async def leave(self, is_running: Callable[[ShardProgress], bool], within_s: float) -> None:
         """After the workers have stopped, store their results and release the idle keys."""
         self._is_running = is_running

@@ -86,6 +86,7 @@ class ShardConsumer:
         self._is_over = False
         """Nobody writes any more: what waits for a write would wait for ever."""
         self._drain_until_s: float | None = None
+        self._cut_off: asyncio.TimerHandle | None = None
         self._keeps: Callable[[], bool] = lambda: False
         """Whether the last write must keep the lease, because a call is still running."""
         self._last_checkpoint: Change | None = None
@@ -140,9 +141,15 @@ class ShardConsumer:
         return reason
 
     def drain(self) -> None:
-        """Stops reading, finishes what has started, and gives the lease up."""
+        """Stop reading, finish the records up to the last one that started, and release the lease.
+
+        Queued records start only for ``queued_drain_s``, however slow their calls have become.
+        """
         if self._drain_until_s is None:
             self._drain_until_s = self._clock_s() + self._timings.drain_s
+            self._cut_off = asyncio.get_running_loop().call_later(
+                self._timings.queued_drain_s, lambda: self.channel.cut_off(self.reading)
+            )
             self._reader.stop()
             self.channel.halt(self.reading)
             self._for_writer.set()
@@ -254,7 +261,7 @@ class ShardConsumer:
             if change is self._last_checkpoint:
                 return ShutdownReason.LEASE_LOST
             if change.give_up:
-                self._say_what_still_runs()
+                self._log_repeats()
                 return ShutdownReason.SHARD_END if held.lease.is_ended else ShutdownReason.REQUESTED
             if self._seek is not None and change is self._seek.change:
                 self._reopen(self._seek)
@@ -310,7 +317,15 @@ class ShardConsumer:
         self.counters.leases_lost += 1
         return ShutdownReason.LEASE_LOST
 
-    def _say_what_still_runs(self) -> None:
+    def _log_repeats(self) -> None:
+        if repeats := self.reading.repeats:
+            _log.warning(
+                "%s: released the lease with %d records unfinished; the next owner will handle "
+                "them and repeat %d later records",
+                self.shard_id,
+                self.reading.unsettled - repeats,
+                repeats,
+            )
         if self.reading.running:
             _log.warning(
                 "%s: released the lease while %d records were still being handled; the next "
@@ -321,6 +336,8 @@ class ShardConsumer:
 
     def _end(self, *, lost: bool) -> None:
         self._is_over = True
+        if self._cut_off is not None:
+            self._cut_off.cancel()
         self.sync.access.note_write(self.shard_id, must_repeat=False)
         self._reader.stop()
         self.channel.close(self.reading, lost=lost)
