@@ -42,14 +42,14 @@ def run_beside_the_app(project, *steps):
 
 @pytest.mark.slow("it synthesizes the quick start's app and runs it on a local stack")
 def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
-    replace, skip = (f"{line} --yes" for line in REPAIRS.splitlines())
+    replace, skip, redrive = (f"{line} --yes" for line in (REPAIRS + REDRIVE).splitlines())
     correct = """sed -i.bak 's/"990"/990/' order.json"""
 
     output = run_beside_the_app(
         project,
         *(SEND, UNTIL_PARKED, INSPECT, REPRODUCE, SAVE, correct, replace),
         *(SEND, UNTIL_PARKED, skip),
-        *(SEND, UNTIL_PARKED, "cat fix.py >> function/billing.py", REDRIVE),
+        *(SEND, UNTIL_PARKED, "cat fix.py >> function/billing.py", redrive),
         "shardlane-lab dashboard --up --out dashboard.html",
     )
 
