@@ -17,7 +17,7 @@ from shardlane_lab.experiment.published import FAN_OUT_NOTE
 from shardlane_lab.experiment.record import Run, write_run
 from shardlane_lab.report import read_figures, write_page
 from shardlane_lab.report.plots import COLOURS
-from shardlane_lab.report.poison import poison_table, write_poison
+from shardlane_lab.report.poison import poison_finding, poison_table, write_poison
 from shardlane_lab.report.poison_plots import poison_picture
 from shardlane_lab.report.text import WIDTH, short_report
 from tests.lab.report.poison_by_hand import poison_by_hand
@@ -84,6 +84,11 @@ def test_the_page_is_the_committed_one(page: str) -> None:
     if not GOLDEN.exists():
         GOLDEN.write_text(shown, encoding="utf-8")
     assert shown == GOLDEN.read_text(encoding="utf-8")
+
+
+def test_the_parking_result_is_beside_the_headline(page: str) -> None:
+    assert f'</h1>\n<p><a href="#poison">{poison_finding(poison_by_hand())}</a>' in page
+    assert re.findall(r'<section id="(\w+)"', page)[:2] == ["results", "poison"]
 
 
 def test_the_page_is_well_formed_and_loads_nothing(page: str) -> None:
