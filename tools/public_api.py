@@ -17,15 +17,23 @@ class Section(NamedTuple):
     introduction: str
     exports: tuple[str, ...]
     """Each is ``module`` for all names in its ``__all__``, or ``module:Name``."""
+    first: tuple[str, ...] = ()
+    """The names that open the section, in this order."""
 
 
 PYTHON_API = (
-    Section("Lambda processor", "Import these names from `shardlane`.", ("shardlane",)),
+    Section(
+        "Lambda processor",
+        "Import these names from `shardlane`.",
+        ("shardlane",),
+        first=("KeyedBatchProcessor", "Record", "failure_policy", "FailurePolicy", "ParkingLot"),
+    ),
     Section(
         "Worker and producer",
         "Import these names from `shardlane.consumer`. The producer's names are also in "
         "`shardlane.producer`.",
         ("shardlane.consumer", "shardlane.producer"),
+        first=("Subscription", "workers", "by_key", "Source", "DynamoDBLeaseStore", "Producer"),
     ),
     Section(
         "Kinesis Client Library", "Import these names from `shardlane.kcl`.", ("shardlane.kcl",)
@@ -51,7 +59,14 @@ PYTHON_API = (
         ),
     ),
 )
-CDK_API = (Section("Constructs", "Import these names from `shardlane_cdk`.", ("shardlane_cdk",)),)
+CDK_API = (
+    Section(
+        "Constructs",
+        "Import these names from `shardlane_cdk`.",
+        ("shardlane_cdk",),
+        first=("KeyedConsumer", "MappingProps", "Policy", "ShardlaneLayer"),
+    ),
+)
 
 OUTSIDE_THE_REFERENCE = (
     "shardlane.parking.stores:MemoryParkingStore",
@@ -103,6 +118,19 @@ DEPRECATED: dict[str, tuple[str, ...]] = {
     "Tuning": ("machine", "terms"),
 }
 """The arguments and members of each class that still work, but that the reference omits."""
+
+UNDOCUMENTED: dict[str, tuple[str, ...]] = {
+    "AlarmProps": ("losing_after_ms",),
+    "Backoff": ("bound_ms", "wait_ms"),
+    "BatchOutcome": ("needs_successes", "recovered_reason"),
+    "EmbeddedMetricStats": ("take",),
+    "FailurePolicy": ("has_default_retries",),
+    "LeaseTimings": ("answer_s", "many_leases", "renewal_s"),
+    "MappingProps": ("age_s", "retries"),
+    "StatsInMemory": ("take",),
+}
+"""The released members that only shardlane itself needs. The reference omits them, but they stay
+in the compatibility lists."""
 
 
 def is_public_member(class_name: str, name: str) -> bool:
