@@ -8,6 +8,7 @@ import weakref
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
+from pydantic import PositiveInt, RootModel
 
 from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure
 from shardlane.parking.stores import MemoryParkingStore
@@ -92,6 +93,11 @@ def surviving_events(handler, policy="park", kind=KeyedBatchProcessor, left_ms=3
 def test_a_failed_batch_is_freed(handler, policy, workers, is_async):
     settings = {"workers": workers, "bulk_size": None if handler is one else 10}
     assert surviving_events(awaiting(handler) if is_async else handler, policy, **settings) == 0
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_a_batch_is_freed_after_its_model_rejected_a_record(policy):
+    assert surviving_events(bulk, policy, model=RootModel[PositiveInt], bulk_size=10) == 0
 
 
 def test_a_batch_is_freed_after_its_key_function_failed():

@@ -12,6 +12,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from pydantic import RootModel
 
 from shardlane import FailurePolicy, ParkingLot, Record
 from shardlane.kcl import adapter as kcl
@@ -104,6 +105,18 @@ def test_a_record_that_fails_is_tried_until_it_works_and_nobody_is_handled_twice
     assert seen.index("b1") < seen.index("b2")
     assert engine.checkpoints[-1] == ("4", 0)
     assert ("2", 0) not in engine.checkpoints[:1], "the first checkpoint is before the failed one"
+
+
+def test_invalid_records_cost_a_bulk_handler_no_write():
+    writes = []
+
+    def insert(records):
+        writes.append([each.value.root for each in records])
+
+    settings = {"model": RootModel[int], "bulk_size": 10, "on_failure": FailurePolicy.drop()}
+    engine = Engine(kcl.KeyedRecordProcessor(STREAM, insert, **settings))
+    engine.deliver(zip("abcde", "1x3x5", strict=True))
+    assert (writes, engine.checkpoints) == ([[1, 3, 5]], [("5", 0)])
 
 
 def test_what_is_left_when_the_lease_is_lost_belongs_to_the_next_owner() -> None:

@@ -73,6 +73,7 @@ class Runner:
         self.bulk_size = bulk_size
         self.key = key
         self.model = model
+        self._parse = None if model is None else _parser_of(model)
         self.margin_ms = margin_ms
         self.latency_metric = latency_metric
         self.clock = clock
@@ -154,7 +155,7 @@ class Runner:
         failures = Failures(parking, self._extra_attempts, recovery.record_outage_parking)
         report = partial(report_batch, batch, recovery, parking, self.logger)
         with batch.budget.overrun.watch_batch(report):
-            self.call_handlers(Dispatcher(batch, failures), handler, context)
+            self.call_handlers(failures, handler, context)
         if batch.has_succeeded:
             self._succeeded_ms[owner] = epoch_ms(self.clock)
         parking.end_aggregate()
@@ -198,8 +199,9 @@ class Runner:
         notebook = Notebook(records, scope, stores, self.clock, compares_payloads=not in_lambda)
         return Recovery(notebook, records, settlement, budget)
 
-    def call_handlers(self, dispatcher: Dispatcher, handler: Handler, context: Any) -> None:
-        batch, call = dispatcher.batch, self._call(handler, context)
+    def call_handlers(self, failures: Failures, handler: Handler, context: Any) -> None:
+        batch, call = failures.batch, self._call(handler, context)
+        dispatcher = Dispatcher(batch, failures, self._parse)
         # A crash can be attributed to a record only if nothing else is running.
         workers = 1 if batch.counts_attempts else self.workers
         batch.budget.invocation.is_in_handlers = True
@@ -219,21 +221,10 @@ class Runner:
             self.logger.warning(OVERTAKEN_WARNING)
 
     def _call(self, handler: Handler, context: Any) -> Call:
-        call, model = (
-            bound_to(handler, context, "records" if self.bulk_size else "record"),
-            self.model,
-        )
-        if model is None:
-            return call
-        is_whole = is_of_whole_record(model)
-
-        def parsed(record: Record) -> Any:
-            value = value_of(record, model)
-            return value if is_whole else record.with_value(value)
-
         if self.bulk_size:
-            return lambda records: call([parsed(record) for record in records])
-        return lambda record: call(parsed(record))
+            return bound_to(handler, context, "records")  # The dispatcher parses each record.
+        call, parse = bound_to(handler, context), self._parse
+        return call if parse is None else lambda record: call(parse(record))
 
     def open_lot(self, deadline: Deadline) -> OpenLot | None:
         if self.policies.lot is None:
@@ -244,6 +235,13 @@ class Runner:
         if not isfinite(until_s):
             until_s = deadline.start_s + STORE_TIMEOUT_S
         return OpenLot(self.policies.lot, clock=self.clock, until_s=until_s, draw=self.draw)
+
+
+def _parser_of(model: Model) -> Callable[[Record], Any]:
+    """Return the function that validates a record and returns what the handler receives."""
+    if is_of_whole_record(model):
+        return lambda record: value_of(record, model)
+    return lambda record: record.with_value(value_of(record, model))
 
 
 def _owner_of(name: str, records: EventRecords, invocation: Invocation) -> tuple[str, int, str]:

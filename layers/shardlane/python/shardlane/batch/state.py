@@ -20,7 +20,7 @@ from shardlane.batch.events.records import EventRecords
 from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.plan import DeliveryPlan, RunningCall, Snapshot
 from shardlane.batch.recovery.hangs import HungRecord
-from shardlane.batch.scheduling.bulk import BulkCalls
+from shardlane.batch.scheduling.bulk import BulkCalls, next_of_call
 from shardlane.batch.scheduling.picker import Picker
 from shardlane.batch.scheduling.results import Attempts, Results
 from shardlane.handling.settlement import Settlement
@@ -54,6 +54,9 @@ class Batch:
         blocked_keys: The keys that an earlier batch of the invocation left unsettled.
         counts_attempts: Whether each call is counted in the parking lot, to detect a crash.
     """
+
+    can_stop = True
+    """Whether a record that its policy stops at also keeps other keys' later records waiting."""
 
     def __init__(
         self,
@@ -205,6 +208,27 @@ class Batch:
         call = self._running[position]  # Only this thread writes to it, so it needs no lock.
         call.thread_id, call.coroutine = threading.get_ident(), coroutine
         return call.group
+
+    def reduce_call(
+        self, group: list[int], invalid: Collection[int], stop: int | None
+    ) -> list[int]:
+        """Return what remains of a running call with invalid records. The others start later.
+
+        ``stop`` is an invalid record whose policy is to stop. No later one remains.
+        """
+        assert self._bulk is not None
+        keys = self.records.keys
+        examined = group if stop is None else group[: group.index(stop) + 1]
+        kept = next_of_call(examined, invalid, keys)
+        kept_keys = {keys[at] for at in kept}
+        with self._lock:
+            if not self._is_closed:
+                self._running[group[0]].group = kept
+                released = (at for at in group if keys[at] not in kept_keys)
+                self._schedule.disband([group[0], *released])
+                # Every later call that reaches ``stop`` must include it, in order to end there.
+                self._bulk.separate_invalid([at for at in invalid if at != stop], keys)
+        return kept
 
     def record_latency(self, position: int, latency_ms: float) -> None:
         with self._lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -11,17 +12,23 @@ from shardlane.batch.state import Batch
 from shardlane.errors import BadRecord, ParkingError
 from shardlane.handling.rules import PartialResult, partial_result
 from shardlane.handling.settlement import record_id
-from shardlane.policy import Verdict
+from shardlane.policy import Action, PartialFailure, Verdict
 from shardlane.record import Record
 
 
 class Dispatcher:
     """After ``Batch.take`` has returned a position, ``start`` returns whether to call the handler
     with ``argument``, and ``finish`` receives the result. Both can block on the parking store.
+
+    Args:
+        parse: Validates a record of a bulk call, and returns what the handler receives for it.
     """
 
-    def __init__(self, batch: Batch, failures: Failures) -> None:
+    def __init__(
+        self, batch: Batch, failures: Failures, parse: Callable[[Record], Any] | None = None
+    ) -> None:
         self.batch = batch
+        self._parse = parse
         self._failures = failures
         self._parking = failures.parking
 
@@ -46,9 +53,41 @@ class Dispatcher:
         """Return what the handler is called with, or raise the record's own error. The caller makes
         that call, within ``coroutine`` if it is async."""
         group = self.batch.enter_call(position, coroutine)
-        if not self.batch.is_bulk:
-            return self._checked(position)
-        return [self._checked(each) for each in group]
+        return self._valid_records(group) if self.batch.is_bulk else self._checked(position)
+
+    def _valid_records(self, group: list[int]) -> list[Record]:
+        """Validate a bulk call, and reduce it to the valid records that may be passed now.
+
+        A call that begins with an invalid record is reduced to the invalid records whose turn it
+        is. They fail together, without reaching the handler. Either way, the call makes progress
+        on its first record.
+        """
+        batch, parse, policies = self.batch, self._parse, self.batch.policies
+        values: dict[int, Record] = {}
+        errors: dict[int, Exception] = {}
+        stop = None
+        try:
+            for position in group:
+                try:
+                    record = self._checked(position)
+                    values[position] = record if parse is None else parse(record)
+                except Exception as error:
+                    if len(group) == 1 or policies.is_outage(error):
+                        raise
+                    errors[position] = error
+                    if batch.can_stop and policies.of(error).action is Action.STOP:
+                        stop = position  # The next delivery would write later records again.
+                        break
+            if not errors:
+                return list(values.values())
+            kept = batch.reduce_call(group, errors, stop)
+            if group[0] in values:
+                return [values[position] for position in kept]
+            if len(kept) == 1:
+                raise errors[group[0]]
+            raise PartialFailure({index: errors[position] for index, position in enumerate(kept)})
+        finally:
+            errors.clear()  # Their tracebacks refer to this frame.
 
     def _verdict_before_call(self, position: int) -> Verdict | None:
         verdict = self._failures.judge_hang(position)

@@ -33,6 +33,8 @@ class RedriveBatch(Batch):
             The set outlives the batch, and the next redrive passes those records alone.
     """
 
+    can_stop = False
+
     def __init__(
         self,
         records: EventRecords,

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.deadline.timeouts import report_redrive
 from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
@@ -87,5 +86,5 @@ class ParkedRecords:
             source=source,
         )
         with overrun.watch_batch(partial(report_redrive, batch, run.note_timeout)):
-            runner.call_handlers(Dispatcher(batch, RedriveFailures(batch, run)), handler, context)
+            runner.call_handlers(RedriveFailures(batch, run), handler, context)
         return batch

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 MAX_BULK_SIZE: Final = 10_000
@@ -37,6 +38,22 @@ def divide(cleared: Sequence[int], candidates: Sequence[int], size: int) -> list
     """
     first, *rest = (candidates[start : start + size] for start in range(0, len(candidates), size))
     return [[*cleared, *first], *rest] if len(first) > 1 else [cleared, first, *rest]
+
+
+def next_of_call(group: Sequence[int], invalid: Container[int], keys: Sequence[str]) -> list[int]:
+    """Return the records of a call that can be settled together with its first one.
+
+    These are valid if the first one is, and otherwise invalid. A valid record waits for the invalid
+    ones before it in its key. An invalid record waits for all records before it in its key.
+    """
+    takes_invalid, blocked, kept = group[0] in invalid, set[str](), []
+    for position in group:
+        is_invalid = position in invalid
+        if is_invalid == takes_invalid and keys[position] not in blocked:
+            kept.append(position)
+        if is_invalid or takes_invalid:
+            blocked.add(keys[position])
+    return kept
 
 
 class BulkCalls:
@@ -80,6 +97,16 @@ class BulkCalls:
     def separate(self, part: Sequence[int]) -> None:
         """Pass these records together, and without others."""
         self._parts.update(dict.fromkeys(part, part))
+
+    def separate_invalid(self, positions: Iterable[int], keys: Sequence[str]) -> None:
+        """Keep invalid records out of the calls of valid ones. The first of each key share a part,
+        then the second, and so on, so that a key's long run of them is not examined repeatedly."""
+        counts, parts = Counter[str](), defaultdict[int, list[int]](list)
+        for position in positions:
+            counts[keys[position]] += 1
+            parts[counts[keys[position]]].append(position)
+        for part in parts.values():
+            self.separate(part)
 
     def halve(self, group: Sequence[int], error: Exception) -> None:
         candidates = self.candidates_in(group)
