@@ -15,7 +15,9 @@ def add_verify(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         description="Deploys a temporary stack, sends bad, slow, hanging and crashing records and "
         "an outage, and checks loss, order, retries, metrics and alarms. Deletes the stack, also "
         "after an error or Ctrl+C. Writes report.txt and functions.log, which contain no account "
-        "ID. Exits with 1 if an assumption failed or a resource remains.",
+        "ID. Exits with 1 if an assumption failed or a resource remains. A local run takes about "
+        "20 minutes. On AWS, a run takes about 40 minutes and costs less than $1, and deletion "
+        "starts within 50 minutes.",
     )
     add = parser.add_argument
     add(

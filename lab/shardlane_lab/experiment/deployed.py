@@ -66,8 +66,9 @@ class LogTail:
         self._newest_ms = 0
         self._seen: set[str] = set()
 
-    def new_events(self) -> list[dict[str, Any]]:
-        start_ms = max(self._start_ms, self._newest_ms - OVERLAP_MS)
+    def new_events(self, *, from_start: bool = False) -> list[dict[str, Any]]:
+        """``from_start`` also finds an event that appeared more than ``OVERLAP_MS`` late."""
+        start_ms = max(self._start_ms, 0 if from_start else self._newest_ms - OVERLAP_MS)
         paginator = self._clients("logs").get_paginator("filter_log_events")
         pages = paginator.paginate(startTime=start_ms, **self._query)
         new = [x for page in pages for x in page["events"] if x["eventId"] not in self._seen]

@@ -24,7 +24,7 @@ from shardlane_lab.experiment.deployed import existing_stacks, is_transient, out
 from shardlane_lab.verify.evidence import Transition
 from shardlane_lab.verify.plan import unique_name
 
-CDK = ("npx", "--yes", "aws-cdk@2", "--no-notices")
+NPX = "npx"
 MAX_DELETE_WAIT_S = 1_200
 MAX_DELETE_ATTEMPTS = 3
 POLL_S = 10.0
@@ -63,7 +63,7 @@ class TemporaryStack:
                 raise
             raise LabError(
                 f"this account is not bootstrapped for the CDK in {self.region}, and this command "
-                f"never bootstraps it. Run `npx aws-cdk@2 bootstrap aws://{self.account}/"
+                f"never bootstraps it. Run `npx aws-cdk@latest bootstrap aws://{self.account}/"
                 f"{self.region}` yourself, or pass the --qualifier of an existing bootstrap"
             ) from None
 
@@ -73,7 +73,7 @@ class TemporaryStack:
         words += [f"--profile={profile}"] if profile else []
         region = {"AWS_REGION": self.region, "AWS_DEFAULT_REGION": self.region}
         self.leftovers = [self._stack(), self._assets()]
-        if exit_code := _run([*CDK, *words], assembly, os.environ | region):
+        if exit_code := _run([*_cdk(assembly), *words], assembly, os.environ | region):
             if reasons := self._failures():
                 raise DeploymentFailed("; ".join(reasons[:3]))
             raise LabError(f"`cdk deploy` ended with exit code {exit_code}; see its output above")
@@ -187,6 +187,12 @@ class TemporaryStack:
     def _all(self, service: str, operation: str, **request: str) -> Any:
         pages = self.clients(service).get_paginator(operation).paginate(**request)
         return pages.build_full_result()
+
+
+def _cdk(assembly: Path) -> list[str]:
+    """npx prefers any installed CLI in the range, so the range starts at the assembly's minimum."""
+    version = json.loads((assembly / "manifest.json").read_bytes()).get("minimumCliVersion")
+    return [NPX, "--yes", f"aws-cdk@^{version}" if version else "aws-cdk@latest", "--no-notices"]
 
 
 def _attempt(

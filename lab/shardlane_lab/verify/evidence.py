@@ -56,6 +56,9 @@ class Evidence:
     deploy_error: str = ""
     sent: list[Sent] = field(default_factory=list)
     """A record's number is its index."""
+    sent_while_disabled: list[int] = field(default_factory=list)
+    """The records of the last step. They are not in ``sent``, so no other check expects them."""
+    deliveries_before_resume: dict[str, int] = field(default_factory=dict)
     lines: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The log of each consumer."""
     parked: dict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
@@ -79,9 +82,13 @@ class Evidence:
         """Returns the records in the order of their first success, with the invocation's source."""
         first: dict[int, str] = {}
         for each in self.events(label):
-            if each["probe"] == "handled":
+            if each["probe"] == "handled" and each["seq"] < len(self.sent):
                 first.setdefault(each["seq"], each["source"])
         return first
+
+    def delivered_after_resume(self, label: str) -> set[int]:
+        later = self.deliveries(label)[self.deliveries_before_resume[label] :]
+        return {seq for each in later for seq in each.records}
 
     def deliveries(self, label: str, source: str = "mapping") -> list[Delivery]:
         merged: dict[str, Event] = defaultdict(dict)

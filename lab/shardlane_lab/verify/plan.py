@@ -34,6 +34,8 @@ class Consumer:
 @dataclass(frozen=True, kw_only=True)
 class Plan:
     timeout_s: int = 30
+    stop_timeout_s: int = 30
+    """The timeout of the consumers with the ``stop`` policy, which determines what is slow."""
     burst: int = 30
     """Three slow records fit into an invocation, and the retry check needs five invocations."""
     outage_s: float = 180
@@ -50,7 +52,9 @@ class Plan:
     def consumers(self) -> dict[str, Consumer]:
         park = Consumer(timeout_s=self.timeout_s)
         # The window keeps a burst in one batch, which then needs more deliveries than retries.
-        stop = replace(park, policy="stop", retries=STOP_RETRIES, batching_window_s=2)
+        stop = Consumer(
+            timeout_s=self.stop_timeout_s, policy="stop", retries=STOP_RETRIES, batching_window_s=2
+        )
         consumers = {
             PARK: replace(park, memory_mb=128),
             PARK_FAN_OUT: replace(park, fan_out=True, dashboard=True, redrive_every_min=1),

@@ -11,6 +11,7 @@ from shardlane_lab.verify.checks import ASSUMPTIONS, Finding
 from shardlane_lab.verify.evidence import Evidence
 
 PASSED, FAILED, NOT_CHECKED = "passed", "failed", "not checked"
+PARTLY_CHECKED = "partly checked"
 _STATUS = {True: PASSED, False: FAILED, None: NOT_CHECKED}
 _IDENTIFYING = (
     (r"\b(assumed-role|federated-user|user)/[^\s\"']+", r"\1/NAME"),
@@ -22,7 +23,9 @@ _IDENTIFYING = (
 def status_of(findings: Iterable[Finding]) -> str:
     """An assumption passes only if every part of it was checked."""
     found = {_STATUS[each.holds] for each in findings}
-    return next(each for each in (FAILED, NOT_CHECKED, PASSED) if each in found)
+    if FAILED in found:
+        return FAILED
+    return found.pop() if len(found) == 1 else PARTLY_CHECKED
 
 
 def statuses(evidence: Evidence) -> dict[str, str]:
@@ -33,12 +36,13 @@ def report(heading: str, evidence: Evidence, problems: Sequence[str], account: s
     lines = [heading, ""]
     for assumption in ASSUMPTIONS:
         findings = assumption.findings(evidence)
-        lines.append(f"{status_of(findings).upper():<12} {assumption.id}: {assumption.text}")
+        lines.append(f"{status_of(findings).upper():<15} {assumption.id}: {assumption.text}")
         for each in findings:
             text = redacted(f"{_STATUS[each.holds]}: {each.claim} ({each.observed})", account)
             lines.append(wrapped(text, first="  - ", indent="    ", columns=100))
     found = list(statuses(evidence).values())
-    lines += ["", ", ".join(f"{found.count(each)} {each}" for each in _STATUS.values())]
+    counts = (f"{found.count(x)} {x}" for x in (PASSED, FAILED, PARTLY_CHECKED, NOT_CHECKED))
+    lines += ["", ", ".join(counts)]
     lines += [printable(redacted(each, account)) for each in problems]
     return "\n".join(lines) + "\n"
 

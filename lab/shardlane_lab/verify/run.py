@@ -22,13 +22,15 @@ from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.errors import LabError
 from shardlane_lab.predict.prices import read_prices
-from shardlane_lab.verify.aws import CDK, DeploymentFailed, TemporaryStack
+from shardlane_lab.verify.aws import NPX, DeploymentFailed, TemporaryStack
 from shardlane_lab.verify.evidence import Evidence
 from shardlane_lab.verify.local import local_stack
 from shardlane_lab.verify.plan import Plan, synthesize_stack, unique_name
 from shardlane_lab.verify.report import FAILED, function_logs, report, statuses
 from shardlane_lab.verify.scenario import Scenario
 
+MAX_RUN_S = 49 * 60
+"""The deletion then starts within 50 minutes, while credentials that last an hour are valid."""
 BILLED_HOURS = 2
 CLOUDWATCH_USD_PER_MONTH = 11
 """The most that one consumer's alarms, metrics and dashboard cost. They are billed by the hour."""
@@ -72,8 +74,8 @@ def _validate(given: argparse.Namespace) -> None:
         )
     if given.target != "aws" and (given.region or given.profile or given.yes):
         raise LabError("--region, --profile and --yes require --target aws")
-    if given.target == "aws" and shutil.which(CDK[0]) is None:
-        raise LabError(f"`{CDK[0]}` is not on the PATH: install Node.js with npm")
+    if given.target == "aws" and shutil.which(NPX) is None:
+        raise LabError(f"`{NPX}` is not on the PATH: install Node.js with npm")
 
 
 def _confirm(stack: TemporaryStack, plan: Plan, *, yes: bool) -> None:
@@ -89,7 +91,7 @@ def _confirm(stack: TemporaryStack, plan: Plan, *, yes: bool) -> None:
         f"Account:   {stack.account}\n"
         f"Region:    {stack.region}\n"
         f"Stack:     {stack.name}\n"
-        "Duration:  about 40 minutes, or longer if checks fail; credentials must last that long\n"
+        "Duration:  about 40 minutes; deletion starts within 50; credentials must last an hour\n"
         f"Cost:      about ${usd:.2f} (us-east-1 {prices})"
     )
     if not agreed("Deploy this stack with its IAM roles, test it and delete it?", yes=yes):
@@ -101,7 +103,7 @@ def _run_locally(given: argparse.Namespace, folder: Path, evidence: Evidence) ->
     where = LOCAL_ACCOUNT, LOCAL_REGION, given.qualifier
     assembly = synthesize_stack(evidence.plan, folder, unique_name(), *where)
     with local_stack(assembly, read_assembly(assembly), evidence.plan) as target:
-        Scenario(target, evidence).run(_say)
+        Scenario(target, evidence, _say).run()
 
 
 def _run_on_aws(
@@ -109,10 +111,11 @@ def _run_on_aws(
 ) -> None:
     _say("Synthesizing and deploying the stack …")
     where = stack.account, stack.region, stack.qualifier
-    assembly = synthesize_stack(evidence.plan, folder, stack.name, *where)
     try:
-        stack.deploy(assembly, given.profile)
-        Scenario(stack, evidence).run(_say)
+        with _time_limit(MAX_RUN_S):
+            assembly = synthesize_stack(evidence.plan, folder, stack.name, *where)
+            stack.deploy(assembly, given.profile)
+            Scenario(stack, evidence, _say).run()
     finally:
         try:
             _say(f"Deleting the stack {stack.name}. This takes a few minutes …")
@@ -145,6 +148,28 @@ def _say(text: str) -> None:
     with suppress(OSError):  # A closed terminal must not prevent the deletion.
         sys.stderr.write(printable(text, multiline=True) + "\n")
         sys.stderr.flush()
+
+
+class _OutOfTime(BaseException):
+    """It is not an ``Exception``, which botocore would treat as a failed request and retry."""
+
+
+@contextmanager
+def _time_limit(seconds: float) -> Iterator[None]:
+    """Interrupts whatever is running, including the CDK and a request, with a ``LabError``."""
+
+    def interrupt(*_: object) -> None:
+        raise _OutOfTime
+
+    before = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, seconds)
+        yield
+    except _OutOfTime:
+        raise LabError(f"the time limit of {seconds / 60:.0f} minutes was reached") from None
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from shardlane.parking.stores import ParkedKey
 from shardlane_cli.common.aws import FunctionFailed, invoke
 from shardlane_cli.main import parser
 from shardlane_cli.redrive.on_failure import send_again
+from shardlane_lab.dashboard.metrics import Metric
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.deployed import (
     AHEAD_MS,
@@ -42,6 +43,7 @@ from shardlane_lab.verify.plan import (
     STOP_FAN_OUT,
     STOPPING,
 )
+from shardlane_lab.verify.progress import Progress
 from shardlane_lab.verify.target import Target
 
 CLOCK_SKEW_MS = 300_000
@@ -50,7 +52,8 @@ Faults = Mapping[int, dict[str, str]]
 
 
 class Scenario:
-    def __init__(self, target: Target, evidence: Evidence) -> None:
+    def __init__(self, target: Target, evidence: Evidence, say: Callable[[str], None]) -> None:
+        self._progress = Progress(say)
         self._target, self._plan, self._evidence = target, evidence.plan, evidence
         self._clients = target.clients
         self._start_ms = time.time() * 1000 - CLOCK_SKEW_MS
@@ -61,18 +64,20 @@ class Scenario:
         table = target.outputs["ParkingTableName"]
         self._store = DynamoDBParkingStore(table, client=self._clients("dynamodb"))
 
-    def run(self, say: Callable[[str], None]) -> None:
+    def run(self) -> None:
         """Fills in the evidence. After an error or Ctrl-C, it has the steps that finished."""
-        steps = {
-            self.start: "Waiting for the mappings and the redrive schedule",
-            self.faults: "Sending slow, bad, hanging and crashing records and an outage",
-            self.redrive: "Redriving the parked keys and the discarded batches",
-            self.metrics: "Reading the metrics of the dashboards and alarms",
+        steps = {  # With the minutes that each step usually takes.
+            self.start: (1, "Waiting for the mappings and the redrive schedule"),
+            self.faults: (5, "Sending slow, bad, hanging and crashing records and an outage"),
+            self.redrive: (1, "Redriving the parked keys and the discarded batches"),
+            self.metrics: (1, "Reading the metrics of the dashboards and alarms"),
+            self.idle: (12, "Disabling two mappings and watching the alarms on an idle stream"),
+            self.resume: (1, "Sending records and enabling the two mappings again"),
         }
-        if not self._plan.is_short:
-            steps[self.idle] = "Disabling two mappings and watching the alarms on an idle stream"
-        for step, description in steps.items():
-            say(f"{description} …")
+        if self._plan.is_short:
+            del steps[self.idle]
+        for number, step in enumerate(steps, 1):
+            self._progress.begin(number, list(steps.values()))
             self._evidence.started_ms[step.__name__] = time.time() * 1000
             step()
             self._evidence.finished.add(step.__name__)
@@ -114,11 +119,12 @@ class Scenario:
     def metrics(self) -> None:
         found, wanted = self._evidence.metrics, self._target.metrics()
         self._evidence.dashboard_messages = self._target.dashboard_messages()
+        kinds = self._mapping_kinds()
 
         def read() -> bool:
-            for each in wanted:  # The consumers share their metric definitions, so one suffices.
-                name, where = f"{each.namespace} {each.name}", dict(each.dimensions)
-                found[name] = found.get(name) or bool(
+            for each in wanted:
+                key, where = metric_key(each, kinds), dict(each.dimensions)
+                found[key] = found.get(key) or bool(
                     datapoints(
                         self._clients, each.namespace, each.name, where, self._start_ms // 1000
                     )
@@ -128,10 +134,8 @@ class Scenario:
         self._wait(read)
 
     def idle(self) -> None:
-        for label in STOPPING:
-            uuid = self._target.outputs[f"{label}MappingId"]
-            self._clients("lambda").update_event_source_mapping(UUID=uuid, Enabled=False)
-        time.sleep(self._plan.idle_s)
+        self._set_mappings(enabled=False)
+        self._sleep(self._plan.idle_s)
 
         def read() -> bool:
             self._evidence.transitions = self._target.transitions()
@@ -139,16 +143,52 @@ class Scenario:
 
         self._wait(read)
 
+    def resume(self) -> None:
+        evidence = self._evidence
+        self._set_mappings(enabled=False)
+        waiting = evidence.sent_while_disabled = self._put(_burst(3), {})
+        evidence.deliveries_before_resume = {x: len(evidence.deliveries(x)) for x in STOPPING}
+        self._set_mappings(enabled=True)
+        self._wait(lambda: all(waiting[-1] in evidence.delivered_after_resume(x) for x in STOPPING))
+
+    def _set_mappings(self, *, enabled: bool) -> None:
+        """Enables or disables the mappings with the ``stop`` policy, and waits for that state."""
+        client, wanted = self._clients("lambda"), "Enabled" if enabled else "Disabled"
+        uuids = [self._target.outputs[f"{label}MappingId"] for label in STOPPING]
+
+        def others() -> list[str]:
+            return [x for x in uuids if client.get_event_source_mapping(UUID=x)["State"] != wanted]
+
+        for uuid in others():
+            client.update_event_source_mapping(UUID=uuid, Enabled=enabled)
+        self._wait(lambda: not others())
+
+    def _mapping_kinds(self) -> dict[str, str]:
+        """Returns the kind of mapping for each dimension value that names a consumer."""
+        outputs, kinds = self._target.outputs, {}
+        for label, each in self._plan.consumers.items():
+            queue = outputs[f"{label}QueueUrl"].rpartition("/")[2]
+            for value in (self._name(label), outputs[f"{label}MappingId"], queue):
+                kinds[value] = "fan-out" if each.fan_out else "polling"
+        return kinds
+
     def _name(self, label: str) -> str:
         return f"{self._target.name}-{label}"
 
     def _send(self, load: LoadPlan, faults: Faults) -> None:
-        """Sends a load through the load function. An outage lasts as long as its load."""
+        """Sends a load that every consumer must handle."""
+        self._put(load, faults)
+        records = enumerate(load.planned())
+        self._evidence.sent += [Sent(each.key, faults.get(index, {})) for index, each in records]
+
+    def _put(self, load: LoadPlan, faults: Faults) -> list[int]:
+        """Invokes the load function, and returns the numbers of the records. An outage lasts as
+        long as its load."""
         sent, function, records = self._evidence.sent, self._name("Load"), load.planned()
         start_ms = invoke_load(self._clients, function, {"clock": True})["now_ms"]
         start_ms += AHEAD_MS if load.rate_per_s else 0
         times = {
-            "slow_s": self._plan.timeout_s / 4,
+            "slow_s": self._plan.stop_timeout_s / 4,
             "outage_until_ms": start_ms + load.seconds * 1000,
         }
         fields = {
@@ -161,7 +201,8 @@ class Scenario:
             if missing := invoke_load(self._clients, function, event | part)["not_sent"]:
                 raise LabError(f"the load function could not send {len(missing)} records")
             self._read_lots()
-        sent += [Sent(each.key, faults.get(index, {})) for index, each in enumerate(records)]
+            self._progress.repeat()
+        return [len(sent) + index for index in range(len(records))]
 
     def _wait(self, is_done: Callable[[], bool]) -> None:
         """Returns at the time limit too, so that the checks report what is missing."""
@@ -171,13 +212,20 @@ class Scenario:
             try:
                 self._read_lots()
                 for label, log in self._logs.items():
-                    self._evidence.lines[label] += [x["message"].rstrip() for x in log.new_events()]
+                    # One environment's log can appear ten minutes after another's.
+                    events = log.new_events(from_start=True)
+                    self._evidence.lines[label] += [x["message"].rstrip() for x in events]
                 if is_done() or is_last:
                     return
             except (BotoCoreError, ClientError, ParkingError) as error:
                 if is_last or not (is_transient(error) or is_transient(error.__cause__)):
                     raise
+            self._sleep(self._plan.poll_s)
+
+    def _sleep(self, seconds: float) -> None:
+        for _ in range(math.ceil(seconds / self._plan.poll_s)):
             time.sleep(self._plan.poll_s)
+            self._progress.repeat()
 
     def _read_lots(self) -> dict[str, list[ParkedKey]]:
         lots = {label: list(iter_keys(self._store, self._name(label))) for label in PARKING}
@@ -222,6 +270,14 @@ class Scenario:
 
     def _has_handled_all(self, label: str) -> bool:
         return len(self._evidence.handled(label)) == len(self._evidence.sent)
+
+
+def metric_key(metric: Metric, kinds: Mapping[str, str]) -> str:
+    """Consumers with the same kind of mapping share their metric definitions, so one of them with
+    data suffices. Other dimension names make it another metric."""
+    names = [name for name, _ in metric.dimensions]
+    kind = {kinds[value] for _, value in metric.dimensions if value in kinds}
+    return f"{metric.namespace} {metric.name} [{' '.join([*sorted(names), *kind])}]"
 
 
 def _burst(records: int, keys: int = 1) -> LoadPlan:

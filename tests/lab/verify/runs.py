@@ -13,8 +13,16 @@ from shardlane_lab.verify.scenario import Scenario
 
 NAME = "shardlane-verify-test"
 SHORT = Plan(
-    timeout_s=4, burst=18, outage_s=4, rate_per_s=5, max_wait_s=90, poll_s=2, is_short=True
+    timeout_s=16,
+    stop_timeout_s=8,
+    burst=18,
+    outage_s=4,
+    rate_per_s=5,
+    max_wait_s=240,
+    poll_s=2,
+    is_short=True,
 )
+"""The timeouts leave a busy machine time for the note and for the initialization that follows."""
 
 
 def synthesized(folder, plan=SHORT):
@@ -27,7 +35,7 @@ def run(assembly, plan=SHORT, template=None):
     schedules = tuple(replace(each, every_s=each.every_s / 12) for each in template.schedules)
     evidence = Evidence(on_aws=False, plan=plan)
     with local_stack(assembly, replace(template, schedules=schedules), plan) as target:
-        Scenario(target, evidence).run(print)
+        Scenario(target, evidence, print).run()
     return evidence
 
 

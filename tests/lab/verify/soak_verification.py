@@ -15,7 +15,7 @@ from shardlane_lab.verify.plan import PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT
 from shardlane_lab.verify.report import PASSED, report, statuses
 from tests.lab.verify.runs import NAME, SHORT, failed, run, synthesized
 
-IMPATIENT = replace(SHORT, max_wait_s=40)
+IMPATIENT = replace(SHORT, timeout_s=4, stop_timeout_s=4, max_wait_s=40)
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def judged(folder, template, plan=IMPATIENT):
 def test_the_command_checks_everything_that_does_not_need_aws(tmp_path):
     assert main(["verify", "--out", str(tmp_path)]) == 0
     text = " ".join((tmp_path / "report.txt").read_text("utf-8").split())
-    assert "8 passed, 0 failed, 4 not checked" in text
+    assert "9 passed, 0 failed, 3 partly checked, 1 not checked" in text
     assert len(re.findall("- not checked", text)) == text.count(ONLY_AWS) == 4
 
 

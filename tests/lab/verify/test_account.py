@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import threading
+from contextlib import suppress
 from types import SimpleNamespace
 
 import boto3
@@ -43,15 +44,19 @@ def account(monkeypatch, tmp_path):
         create(command[command.index("deploy") + 1])
         return world.exit_code
 
-    def scenario(stack, evidence):
-        return SimpleNamespace(run=lambda say: world.scenario(stack, evidence))
+    def synthesize(plan, folder, *_):
+        (folder / "manifest.json").write_text('{"minimumCliVersion": "2.1148.0"}')
+        return folder
+
+    def scenario(stack, evidence, say):
+        return SimpleNamespace(run=lambda: world.scenario(stack, evidence))
 
     def verify(*words):
         return main(["verify", "--target", "aws", "--out", str(tmp_path), *words])
 
     monkeypatch.setattr(aws, "_run", cdk)
     monkeypatch.setattr(aws, "POLL_S", 0)
-    monkeypatch.setattr(run, "synthesize_stack", lambda plan, folder, *_: folder)
+    monkeypatch.setattr(run, "synthesize_stack", synthesize)
     monkeypatch.setattr(run, "Scenario", scenario)
     world.verify = verify
     world.files = lambda: "".join(path.read_text("utf-8") for path in sorted(tmp_path.iterdir()))
@@ -123,11 +128,12 @@ def test_an_account_without_a_bootstrap_is_left_alone(account, capsys):
 def test_each_run_deploys_and_deletes_only_its_own_stack(account, monkeypatch, capsys):
     answering(monkeypatch, "y\ny\n")
     assert (account.verify(), account.verify()) == (0, 0)
-    first, second = (each[len(aws.CDK) :] for each in account.commands)
-    assert first[0] == "deploy"
-    assert first[1] != second[1]
+    first, second = account.commands
+    assert first[:5] == ["npx", "--yes", "aws-cdk@^2.1148.0", "--no-notices", "deploy"]
+    assert first[5] != second[5]
     assert "--all" not in first
     assert "Nothing remains" in capsys.readouterr().err
+    assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)
     assert_untouched()
 
 
@@ -143,9 +149,30 @@ def test_an_early_end_deletes_the_stack_and_writes_the_report(account, scenario,
     account.scenario = scenario
     assert account.verify("--yes") == exit_code
     assert_untouched()
-    assert "0 passed, 0 failed, 12 not checked\nThe run ended early" in account.files()
+    assert (
+        "0 passed, 0 failed, 0 partly checked, 13 not checked\nThe run ended early"
+        in account.files()
+    )
     assert ACCOUNT not in account.files()
     assert "alice" not in account.files()
+
+
+@pytest.mark.parametrize("stuck_in", ["deployment", "scenario"])
+def test_the_time_limit_deletes_the_stack_and_fails_no_check(account, monkeypatch, stuck_in):
+    def hang(*_):
+        assert 0 < signal.getitimer(signal.ITIMER_REAL)[0] < 50 * 60
+        with suppress(Exception):  # As in botocore's retry loop.
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            threading.Event().wait(60)
+        pytest.fail("the run was not interrupted")
+
+    deploy, account.scenario = aws._run, hang
+    if stuck_in == "deployment":
+        monkeypatch.setattr(aws, "_run", lambda *words: deploy(*words) or hang())
+    assert account.verify("--yes") == 2
+    assert_untouched()
+    assert "13 not checked\nThe run ended early: the time limit of 49 minutes" in account.files()
+    assert signal.getsignal(signal.SIGALRM) is signal.SIG_DFL
 
 
 def test_a_bug_deletes_the_stack_and_keeps_its_traceback(account):
@@ -160,7 +187,7 @@ def test_a_failed_deployment_fails_the_first_assumption(account, monkeypatch, ca
     account.exit_code = 1
     monkeypatch.setattr(TemporaryStack, "_failures", lambda _: [f"Mapping: {DENIED}"])
     assert account.verify("--yes") == 1
-    assert "FAILED       deploy" in account.files()
+    assert "FAILED          deploy" in account.files()
     assert ACCOUNT not in account.files() + capsys.readouterr().out
     assert_untouched()
 
@@ -168,7 +195,7 @@ def test_a_failed_deployment_fails_the_first_assumption(account, monkeypatch, ca
 def test_a_failure_of_the_cdk_itself_says_nothing_about_the_assumptions(account):
     account.exit_code = 1
     assert account.verify("--yes") == 2
-    assert "0 failed, 12 not checked" in account.files()
+    assert "0 failed, 0 partly checked, 13 not checked" in account.files()
     assert_untouched()
 
 
@@ -246,6 +273,7 @@ def test_a_stack_that_cannot_be_deleted_remains_listed(stack, steps, reason):
 
 def test_a_failed_deployment_names_its_first_cause(account, stack, tmp_path):
     account.exit_code = 1
+    (tmp_path / "manifest.json").write_text("{}")
     event = {"StackId": "s", "EventId": "e", "StackName": "n", "Timestamp": "2026-01-01T00:00:00Z"}
     newest_first = [
         event | {"LogicalResourceId": name, "ResourceStatus": status, "ResourceStatusReason": why}
@@ -324,8 +352,8 @@ def test_an_interrupt_ends_the_cdk_and_its_children(tmp_path):
     thread = threading.Thread(target=interrupt_and_wait, daemon=True)
     thread.start()
     with pytest.raises(KeyboardInterrupt):
-        aws._run(["sh", "-c", "sleep 0.5; sleep 60 > pipe & wait"], tmp_path, os.environ)
-    thread.join(20)
+        aws._run(["sh", "-c", "sleep 0.5; sleep 600 > pipe & wait"], tmp_path, os.environ)
+    thread.join(60)
     assert not thread.is_alive()
 
 
