@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from shardlane_lab.report.poison import PoisonFigures
 
 FOLDER = "poison"
+MAX_SHARDS = 100
 INCIDENT_NAMES = (*INCIDENTS, *SINK_INCIDENTS)
 
 
@@ -34,6 +36,12 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         metavar="NAME",
         help=f"Incident to simulate (repeatable): {', '.join(INCIDENT_NAMES)} or all",
     )
+    add(
+        "--shards",
+        type=int,
+        metavar="N",
+        help=f"Spread an incident's traffic over 1 to {MAX_SHARDS} shards (default: its own number)",
+    )
     add("--seed", type=int, default=1, help="Random seed (default: 1)")
     add(
         "--out",
@@ -52,6 +60,8 @@ def execute_poison(given: argparse.Namespace) -> int:
 
     if given.incident:
         return _execute_incidents(given)
+    if given.shards is not None:
+        raise LabError("--shards requires --incident")
     figures = compared(given.seed)
     print((markdown_report if given.markdown else text_report)([], figures))
     if given.out is not None:
@@ -81,6 +91,9 @@ def _execute_incidents(given: argparse.Namespace) -> int:
 
     if given.svg is not None:
         raise LabError("--svg cannot be combined with --incident")
+    if given.shards is not None and not 1 <= given.shards <= MAX_SHARDS:
+        raise LabError(f"--shards must be an integer from 1 to {MAX_SHARDS}, got {given.shards}")
+    shards = {} if given.shards is None else {"shards": given.shards}
     if given.out is not None:
         given.out.mkdir(parents=True, exist_ok=True)
     names = INCIDENT_NAMES if "all" in given.incident else given.incident
@@ -90,13 +103,17 @@ def _execute_incidents(given: argparse.Namespace) -> int:
         for name, by_consumer in results.items():
             for label, consumer in CONSUMERS.items():
                 status.update(f"Simulating {name}: {label} …")
-                by_consumer[label] = play(INCIDENTS[name], consumer, seed=given.seed)
+                by_consumer[label] = play(
+                    replace(INCIDENTS[name], **shards), consumer, seed=given.seed
+                )
         for name, rows in sinks.items():
             for label, consumer in SINK_CONSUMERS.items():
                 status.update(f"Simulating {name}: {label} …")
-                rows[label] = play_sink(SINK_INCIDENTS[name], consumer, seed=given.seed)
+                rows[label] = play_sink(
+                    replace(SINK_INCIDENTS[name], **shards), consumer, seed=given.seed
+                )
     render = markdown_table if given.markdown else text_table
-    tables = (incident_table(results), sink_table(sinks))
+    tables = (incident_table(results, given.shards), sink_table(sinks, given.shards))
     print("\n\n".join(render(table) for table in tables if table.groups))
     if given.out is not None:
         print(f"Results: {write_incidents(given.out, results, sinks, given.seed)}")

@@ -84,7 +84,7 @@ def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1)
         if record.key.startswith(failing):
             incident.fail(environment)
 
-    with Simulation(consumer, fault, seed=seed) as simulation:
+    with Simulation(consumer, fault, seed=seed, shards=incident.shards) as simulation:
         for _ in range(START_S):
             simulation.put(["warm-up"] * 10)
             simulation.run(1)
@@ -109,7 +109,7 @@ def play_sink(
         incident.check(record.key, environment.monotonic_s())
         return sink(environment.monotonic_s())
 
-    with Simulation(consumer, fault, seed=seed) as simulation:
+    with Simulation(consumer, fault, seed=seed, shards=incident.shards) as simulation:
         for keys in incident.traffic(seed):
             simulation.put(keys)
             simulation.run(1)

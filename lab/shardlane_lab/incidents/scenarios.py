@@ -38,6 +38,8 @@ class Incident:
     """The time at which the traffic ends, unless the consumer has recovered earlier."""
     fixed_s: float
     fail: Callable[[ExecutionEnvironment], None] = reject
+    shards: int = 1
+    """The traffic is spread over this many shards."""
 
 
 def bad_records(one_in: int = 1_000, seconds: int = 1_200) -> Incident:

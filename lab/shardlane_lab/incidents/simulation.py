@@ -1,4 +1,4 @@
-"""One shard with its mapping, function, parking table and redrive schedule, in virtual time."""
+"""A stream with its mapping, function, parking table and redrive schedule, in virtual time."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from shardlane_lab.aws.mapping_config import MappingConfig
 from shardlane_lab.aws.trial import MappingTrial, TrialSettings
 from shardlane_lab.incidents.environment import ExecutionEnvironment, ProcessKilled
 from shardlane_lab.incidents.table import SimulatedTable
+from shardlane_lab.kinesis.shard import hash_key
 from shardlane_lab.virtual_time import wall_ms
 
 CONSUMER = "incident"
@@ -90,7 +91,7 @@ _Function = Callable[[Any, Any], Any]
 class Simulation:
     """Put records and let time pass inside a ``with`` block, then read ``records``."""
 
-    def __init__(self, consumer: Consumer, fault: Fault, *, seed: int = 1) -> None:
+    def __init__(self, consumer: Consumer, fault: Fault, *, seed: int = 1, shards: int = 1) -> None:
         self.records: list[SentRecord] = []
         self.inversions = 0
         """Handler calls that started before an earlier record of the same key was handled."""
@@ -101,7 +102,7 @@ class Simulation:
         self._indexes: dict[str, int] = {}
         self._idle: list[tuple[ExecutionEnvironment, _Function]] = []
         self._errors: list[Exception] = []
-        settings = TrialSettings(timeout_s=TIMEOUT_S, seed=seed)
+        settings = TrialSettings(timeout_s=TIMEOUT_S, seed=seed, shards=shards)
         self._trial = MappingTrial(self._invoke, consumer.mapping, settings)
         self._schedule = self._trial.do(self._start_schedule())
 
@@ -143,14 +144,18 @@ class Simulation:
         for message in trial.on_failure:
             batch = message["KinesisBatchInfo"]
             first, last = (self._indexes[batch[f"{end}SequenceNumber"]] for end in ("start", "end"))
+            shard = self._shard_of(self.records[first])
             for record in self.records[first : last + 1]:
-                record.discarded = True
+                record.discarded |= self._shard_of(record) == shard
         for history in (trial.on_failure, trial.invocations, trial.metrics):
             history.clear()
 
     def stop_mapping(self) -> None:
         """Stop polling, so that days in which only the schedule matters pass quickly."""
         self._trial.stop()
+
+    def _shard_of(self, record: SentRecord) -> int:
+        return hash_key(record.key) * self._trial.settings.shards >> 128
 
     def _drop_log_entry(self, entry: logging.LogRecord) -> bool:
         return False  # The trial logs each failed invocation, and these fail on purpose.

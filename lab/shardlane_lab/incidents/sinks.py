@@ -86,15 +86,18 @@ def slow_responses(share: float, seconds: float) -> SinkFactory:
 
 def flapping(down_s: float, period_s: float) -> SinkFactory:
     """Refuses connections for ``down_s`` in every ``period_s``."""
+    return lambda random: _periodic(down_s, period_s, random.uniform(0, period_s))
 
-    def create(random: Random) -> Sink:
-        offset_s = random.uniform(0, period_s)
 
-        def call(now_s: float) -> float:
-            if (now_s + offset_s) % period_s < down_s:
-                raise ConnectionRefusedError("connection refused")
-            return 0.0
+def down_every_minute(down_s: float) -> SinkFactory:
+    """Refuses connections for ``down_s`` from the moment at which each scheduled redrive starts."""
+    return lambda random: _periodic(down_s, 60, 0)
 
-        return call
 
-    return create
+def _periodic(down_s: float, period_s: float, offset_s: float) -> Sink:
+    def call(now_s: float) -> float:
+        if (now_s + offset_s) % period_s < down_s:
+            raise ConnectionRefusedError("connection refused")
+        return 0.0
+
+    return call

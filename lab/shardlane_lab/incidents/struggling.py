@@ -30,6 +30,8 @@ class SinkIncident:
     """For this long, the handler rejects a key that has half of the records, or the only key."""
     dead_one_in: int = 0
     """The sink always answers 503 for one key in this many."""
+    shards: int = 1
+    """The traffic is spread over this many shards, which share the sink."""
 
     def traffic(self, seed: int) -> Iterator[list[str]]:
         """Yield the partition keys of each second."""
@@ -93,6 +95,18 @@ SINK_INCIDENTS: Mapping[str, SinkIncident] = {
         broken_s=120,
     ),
     "flapping": _FLAPPING,
+    "down-at-redrives": replace(
+        _FLAPPING,
+        title="The sink is down for 5 s whenever the schedule fires; 20 keys",
+        sink=sinks.down_every_minute(5),
+    ),
+    "shared-rate-limit": replace(
+        _RATE_LIMIT,
+        title="All shards share a limit of 20 records in each second; 200 keys and the same burst",
+        sink=sinks.fixed_windows(20),
+        keys=200,
+        shards=8,
+    ),
     "dead-tenant": SinkIncident(
         title="1 in 20 unique keys always gets a 503 from a healthy sink",
         sink=sinks.healthy(),

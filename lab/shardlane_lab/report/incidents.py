@@ -7,9 +7,9 @@ from dataclasses import asdict
 from pathlib import Path
 
 from shardlane_lab.incidents.play import IncidentResult, SinkResult
-from shardlane_lab.incidents.scenarios import INCIDENTS
+from shardlane_lab.incidents.scenarios import INCIDENTS, Incident
 from shardlane_lab.incidents.simulation import BISECT_RETRIES
-from shardlane_lab.incidents.struggling import OVERDUE_S, SINK_INCIDENTS
+from shardlane_lab.incidents.struggling import OVERDUE_S, SINK_INCIDENTS, SinkIncident
 from shardlane_lab.report.tables import Group, Row, Table, cells
 from shardlane_lab.report.words import count_text
 
@@ -18,18 +18,18 @@ Results = dict[str, dict[str, IncidentResult]]
 SinkResults = dict[str, dict[str, SinkResult]]
 
 
-def incident_table(results: Results) -> Table:
+def incident_table(results: Results, shards: int | None = None) -> Table:
     groups = [
         Group(
             f"{INCIDENTS[name].title}; fixed after {_duration(INCIDENTS[name].fixed_s)}",
-            f"{name}, {INCIDENTS[name].records_per_s} records/s",
+            _traffic(name, INCIDENTS[name], shards),
             [_row(label, result) for label, result in by_consumer.items()],
         )
         for name, by_consumer in results.items()
     ]
     return Table(
         name="incidents",
-        title="Simulated incidents on one shard",
+        title="Simulated incidents",
         columns=(
             *("consumer", "healthy keys wait", "recovery", "parked keys"),
             *("discarded", "duplicates", "out of order"),
@@ -41,11 +41,11 @@ def incident_table(results: Results) -> Table:
     )
 
 
-def sink_table(results: SinkResults) -> Table:
+def sink_table(results: SinkResults, shards: int | None = None) -> Table:
     groups = [
         Group(
             SINK_INCIDENTS[name].title,
-            f"{name}, {SINK_INCIDENTS[name].records_per_s} records/s",
+            _traffic(name, SINK_INCIDENTS[name], shards),
             [_sink_row(label, result) for label, result in by_consumer.items()],
         )
         for name, by_consumer in results.items()
@@ -69,6 +69,11 @@ def write_incidents(folder: Path, results: Results, sinks: SinkResults, seed: in
     text = json.dumps(content, default=asdict, indent=2)
     path.write_text(text + "\n", encoding="utf-8")
     return path
+
+
+def _traffic(name: str, incident: Incident | SinkIncident, shards: int | None) -> str:
+    shards = shards or incident.shards
+    return f"{name}, {incident.records_per_s} records/s" + (f", {shards} shards" * (shards > 1))
 
 
 def _row(label: str, result: IncidentResult) -> Row:
