@@ -40,7 +40,7 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "--shards",
         type=int,
         metavar="N",
-        help=f"Spread an incident's traffic over 1 to {MAX_SHARDS} shards (default: its own number)",
+        help=f"Number of shards of each incident, 1 to {MAX_SHARDS} (default: its own)",
     )
     add("--seed", type=int, default=1, help="Random seed (default: 1)")
     add(

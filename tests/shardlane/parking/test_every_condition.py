@@ -11,7 +11,7 @@ from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchType
 
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.handling import credit, settlement
-from shardlane.handling.settlement import Settlement
+from shardlane.handling.parking_limits import ParkingLimits
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
@@ -430,7 +430,7 @@ def parked_out_of_order(patch: pytest.MonkeyPatch) -> None:
 
 
 def any_number_may_be_quarantined(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Settlement, "_recount", lambda self, limit: setattr(self, "_table_count", 0))
+    patch.setattr(ParkingLimits, "_recount", lambda self, *_: setattr(self, "_table_count", 0))
 
 
 def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:

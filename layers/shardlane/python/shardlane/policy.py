@@ -154,6 +154,8 @@ class Verdict(NamedTuple):
     """Whether the record cannot be dropped until another record succeeds."""
     is_extra_attempt: bool = False
     """Whether the retry exceeds the policy's attempts, because the sink may be throttling."""
+    is_deferred: bool = False
+    """Whether a stop leaves the record to the next delivery as if it had not been started."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -274,11 +274,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         handler, context = invocation.handler, invocation.lambda_context
         batch = self._runner.run_batch(entries, handler, context, source)
         outcome = invocation.set_outcome(batch)
+        if source is not None:
+            source.add_batch(batch.records.keys, batch.settlement.parked_keys)
         first = outcome.first_unsettled
         failures = [] if first is None else [{"itemIdentifier": first}]
         invocation.batch_response = {"batchItemFailures": failures}
         warns = self._advice.warns_of_time(batch, outcome)
         log_outcome(self._failure_logger, outcome, log_keys=self._log_keys, warns_of_time=warns)
+        self._advice.check_errors(batch)
         if self.metrics is not None and outcome.received:
             self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
             if batch.measures_latency:

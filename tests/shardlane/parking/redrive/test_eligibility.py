@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from shardlane.parking.keys import DAY_MS, MINUTE_MS, UNTRIED, ParkedKey, Tries
-from shardlane.parking.redrive.eligibility import Attempt, Recovered, attempt_for
+from shardlane.parking.redrive.eligibility import Attempt, Recovered, attempt_for, may_drain
 from shardlane.parking.redrive.scope import KeyScope
 
 NOW = 100 * DAY_MS
@@ -26,6 +26,7 @@ def recovered(minutes_ago, round_minutes_ago=None):
 
 
 CRASHED = "ProcessCrashed: the process ended"
+LAMBDA = KeyScope(may_end_process=True)
 ORDERS = KeyScope(stream="orders")
 CASES = {
     "never redriven": (failed(0, tries=UNTRIED), ANY, None, Attempt.DUE),
@@ -45,10 +46,37 @@ CASES = {
     "not admitted": (failed(5), KeyScope(admits=lambda key: False), recovered(1), None),
     "held": (failed(5, holder="a1", hold_until_ms=NOW + 1), ANY, recovered(1), None),
     "crashed": (failed(5, reason=CRASHED), ANY, recovered(1), None),
-    "busy": (failed(5, count=1_000), ANY, None, None),
+    "crashed in Lambda": (failed(5, reason=CRASHED), LAMBDA, None, Attempt.PROBE),
+    "crashed class recovered": (failed(5, reason=CRASHED), LAMBDA, recovered(1), Attempt.EARLY),
+    "held in Lambda": (failed(5, holder="a1", hold_until_ms=NOW + 1), LAMBDA, None, None),
+    "hold expired in Lambda": (
+        failed(5, holder="a1", hold_until_ms=0),
+        LAMBDA,
+        None,
+        Attempt.PROBE,
+    ),
+    "hold expired elsewhere": (failed(5, holder="a1", hold_until_ms=0), ANY, None, None),
+    "became busy while waiting": (failed(5, count=1_000), ANY, None, Attempt.PROBE),
+    "busy and due in the next run": (failed(15.1, count=1_000), ANY, recovered(1), None),
 }
 
 
 @pytest.mark.parametrize(("key", "scope", "evidence", "expected"), CASES.values(), ids=CASES)
 def test_attempt_for_a_key(key, scope, evidence, expected):
     assert attempt_for(key, NOW, scope, evidence) is expected
+
+
+DRAINS = {
+    "flowing": (failed(5, flowing=True), True, True),
+    "due": (failed(16), True, False),
+    "waiting": (failed(5), False, False),
+    "just parked": (failed(0, tries=UNTRIED, since_ms=NOW - 5_000), False, False),
+    "crashed": (failed(16, reason=CRASHED), False, False),
+    "held": (failed(16, holder="a1", flowing=True), False, False),
+}
+
+
+@pytest.mark.parametrize(("key", "if_due", "otherwise"), DRAINS.values(), ids=DRAINS)
+def test_whether_a_batch_redrives_a_key(key, if_due, otherwise):
+    assert may_drain(key, NOW, if_due=True) is if_due
+    assert may_drain(key, NOW, if_due=False) is otherwise

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from shardlane.batch.state import Batch
 from shardlane.clock import elapsed_s
 from shardlane.handling.calls import Handler, is_async
+from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
 from shardlane.outcome import BatchOutcome
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class Advice:
         self._logger = logger
         self._warns_of_one_worker = workers is DEFAULT_WORKERS
         self._time_warning_s = -inf
+        self._has_named_is_outage = False
         if on_failure is None and (name := os.environ.get("FAILURE_POLICY")) in ("park", "drop"):
             logger.warning(_IGNORED_POLICY, name)
 
@@ -50,6 +52,12 @@ class Advice:
         if self._warns_of_one_worker and is_async(handler):
             self._warns_of_one_worker = False
             self._logger.warning(_ONE_WORKER)
+
+    def check_errors(self, batch: Batch) -> None:
+        """The list of outage errors is never complete, and only the user knows this one."""
+        if (name := batch.settlement.unrecognized_class) and not self._has_named_is_outage:
+            self._has_named_is_outage = True
+            self._logger.warning(IS_OUTAGE_ADVICE % name)
 
     def warns_of_time(self, batch: Batch, outcome: BatchOutcome) -> bool:
         """Return whether to log an early ending as a warning. Lambda counts it as a failed

@@ -12,6 +12,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
+from typing import Any
 
 SUCCESS = 100
 """What one handled record earns, and what one failure costs if it looks like an outage."""
@@ -20,6 +21,8 @@ MAX_BALANCE = 5 * SUCCESS
 FIRST_INTERVAL_S = 10.0
 MAX_INTERVAL_S = 90.0
 """Two execution environments that alternate on one shard still park under 100 keys per hour."""
+MAX_BLOCKED_DELIVERIES = 8
+"""However quickly Lambda retries, a record that waits for a large lot uses up only this many."""
 MAX_TRACKED_RECORDS = 10_000
 
 
@@ -38,6 +41,8 @@ class Credit:
         self._next_grant_s: float | None = None
         self._retrying: OrderedDict[Hashable, None] = OrderedDict()
         self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
+        self._blocked: OrderedDict[str, tuple[float, int]] = OrderedDict()
+        """Since when, and for how many deliveries, each record has waited for a large lot."""
 
     def handled(self, count: int) -> None:
         """Add the credit for records that were handled since the last call."""
@@ -86,6 +91,16 @@ class Credit:
         with self._lock:
             return self._earned < (SUCCESS if outage else BAD_RECORD_COST)
 
+    def has_waited(self, sequence_number: str, *, is_new_delivery: bool) -> bool:
+        """Note that a Kinesis record blocks its shard because the lot is large, and return whether
+        it has done so for as long as it would in an outage."""
+        with self._lock:
+            now_s = self.now_s()
+            since_s, deliveries = self._blocked.get(sequence_number, (now_s, 0))
+            deliveries += is_new_delivery
+            _remember(self._blocked, sequence_number, (since_s, deliveries))
+            return now_s >= since_s + MAX_INTERVAL_S or deliveries >= MAX_BLOCKED_DELIVERIES
+
     def spend(self, record_id: Hashable, *, outage: bool, reversible: bool) -> bool:
         """Pay for parking a key (``reversible``) or dropping a record, if the credit suffices."""
         cost = SUCCESS if outage else BAD_RECORD_COST
@@ -111,7 +126,7 @@ class Credit:
             return True
 
 
-def _remember(records: OrderedDict[Hashable, None], record_id: Hashable) -> None:
-    records[record_id] = None
+def _remember(records: OrderedDict[Any, Any], record_id: Hashable, value: object = None) -> None:
+    records[record_id] = value
     if len(records) > MAX_TRACKED_RECORDS:
         records.popitem(last=False)

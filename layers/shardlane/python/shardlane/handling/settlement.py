@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -10,6 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
 from shardlane.handling.credit import Credit
+from shardlane.handling.parking_limits import Candidate, ParkingLimits
+from shardlane.handling.parking_limits import record_id as record_id
 from shardlane.handling.rules import DRAIN_FACTOR, DropLimit
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
@@ -31,8 +32,6 @@ LATE_MS = 30_000
 """A record that is alone in its batch and older than this may have been isolated by bisecting."""
 MAX_CRASHES = 2
 """After this many attempts that never ended, a record is parked without another one."""
-RECOUNT_S = 1.0
-"""How long a count of the parked keys is used for ``max_parked_keys``."""
 
 
 def is_late(record: Record, now_ms: float) -> bool:
@@ -75,13 +74,9 @@ class Settlement:
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
         self._drops = drops or DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
-        self._window_s = math.inf if window_s is None else window_s
-        self._window_end_s = -math.inf
-        self._new_keys: set[str] = set()
+        self._limits = ParkingLimits(policies, credit, window_s)
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
-        self._table_count = 0
-        self._recount_s = -math.inf
 
     # --- before the handler -----------------------------------------------------------------
 
@@ -112,13 +107,13 @@ class Settlement:
         seen = None if self._found is None else self._found.keys.get(key)
         if settled.lifted:
             self.parked_keys.discard(key)
-        elif seen is not None and seen.flowing and seen.holder is None:
+        elif seen is not None and seen.holder is None:
             with self._lock:
                 self._quotas[seen] = self._quotas.get(seen, 0) + DRAIN_FACTOR * len(settled.indexes)
         return settled
 
     def drain_quotas(self) -> dict[ParkedKey, int]:
-        """Return how many records of each flowing key to redrive after this batch."""
+        """Return how many records of each key may be redriven after this batch."""
         with self._lock:
             return dict(self._quotas)
 
@@ -137,8 +132,9 @@ class Settlement:
         if crashes < MAX_CRASHES:
             return None
         # A stale count must never lose a record, so it is parked even under a policy that drops.
-        verdict = Verdict(Action.PARK, self.policies.reason(ProcessCrashed()))
-        verdict = self._within_limits(record, verdict)
+        error = ProcessCrashed()
+        verdict = Verdict(Action.PARK, self.policies.reason(error))
+        verdict = self._within_limits(record, error, verdict, record.sequence_number)
         if verdict.action is Action.PARK:
             verdict = self._park(record, verdict, crashes, "", hold_ms, holder)
         # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
@@ -169,21 +165,24 @@ class Settlement:
         hold_ms: float = 0,
         holder: str = "",
         batch_keys: int = 0,
+        blocker: str | None = None,
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
         the verdict. ``last`` means that there is no time for another attempt. ``batch_keys`` is
-        the number of different keys in the batch.
+        the number of different keys in the batch. ``blocker`` is the sequence number at which the
+        shard is blocked, if this record belongs to it.
 
         ``hold_ms`` is for a key with an earlier record whose effects are not durable until the
         function returns. It keeps redrives away until the hold, named ``holder``, is released. If
         the function fails, it lasts while the batch is retried and parks that record in front.
+        A record that cannot get its named hold is deferred to the next delivery.
         """
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
                 self.credit.retrying(record_id(record))
         elif verdict.action is Action.PARK:
-            verdict = self._within_limits(record, verdict)
+            verdict = self._within_limits(record, error, verdict, blocker)
         elif verdict.action is Action.DROP:
             cause = self._drops.objection(record_id(record), record.order_key, error, batch_keys)
             if cause:
@@ -199,49 +198,24 @@ class Settlement:
         created = () if self.lot is None else self.lot.held
         return {key.key: key for key in (*seen, *created) if key.holder and key.has_batch_hold}
 
-    def _within_limits(self, record: Record, verdict: Verdict) -> Verdict:
+    @property
+    def unrecognized_class(self) -> str:
+        """The one exception class for which parking has slowed down, if it may be an outage."""
+        return self._limits.unrecognized_class
+
+    def _within_limits(
+        self, record: Record, error: Exception, verdict: Verdict, blocker: str | None
+    ) -> Verdict:
         """Return the verdict to park, or ``STOP`` if a limit forbids it."""
-        lot = self.policies.lot
-        max_parked = lot.max_parked_keys if lot is not None else None
-        max_new = self.policies.max_new_keys
-        if max_parked is not None:
-            self._recount(max_parked)
-        with self._lock:
-            if max_parked is not None and self._table_count >= max_parked:
-                cause = f"max_parked_keys={max_parked} is reached"
-            elif max_new is not None and not self._admits_new_key(record.order_key, max_new):
-                cause = f"max_new_keys={max_new} is reached"
-            elif not self._pays(record, verdict):
-                cause = "too many keys are failing"
-            else:
-                self._table_count += 1
-                return verdict
-        return _kept(verdict, f"Not parked: {cause}")
+        assert self.lot is not None  # A policy that parks has a lot.
+        candidate = Candidate(record, error, verdict.outage, blocker)
+        cause = self._limits.objection(candidate, self.lot.clock.wall_ms(), self._count_keys)
+        return _kept(verdict, f"Not parked: {cause}") if cause else verdict
 
-    def _recount(self, limit: int) -> None:
+    def _count_keys(self, limit: int) -> int:
         assert self.lot is not None
-        now_s = self.credit.now_s()
-        if now_s < self._recount_s:
-            return
         count = self.parked_count
-        if count is None:
-            count = self.lot.count_keys(limit)
-        with self._lock:
-            if now_s >= self._recount_s:  # Otherwise another thread has counted meanwhile.
-                self._table_count, self._recount_s = count, self.credit.now_s() + RECOUNT_S
-
-    def _admits_new_key(self, key: str, limit: int) -> bool:
-        if (now_s := self.credit.now_s()) >= self._window_end_s:
-            self._new_keys.clear()
-            self._window_end_s = now_s + self._window_s
-        if len(self._new_keys) < limit:
-            self._new_keys.add(key)
-        return key in self._new_keys
-
-    def _pays(self, record: Record, verdict: Verdict) -> bool:
-        if self.policies.max_new_keys is not None and not verdict.outage:
-            return True  # The explicit limit alone sets the pace for bad records.
-        return self.credit.spend(record_id(record), outage=verdict.outage, reversible=True)
+        return self.lot.count_keys(limit) if count is None else count
 
     def _park(
         self,
@@ -262,6 +236,10 @@ class Settlement:
         failure = (verdict.reason, attempts, traceback)
         if self.lot.park_first(record, *failure, hold_ms, holder) is not First.KEY_IS_PARKED:
             return verdict
+        if hold_ms and holder:  # Another writer has parked the key, so it lacks this batch's hold.
+            self.parked_keys.discard(record.order_key)
+            reason = f"Not parked yet: another invocation has just parked its key. {verdict.reason}"
+            return Verdict(Action.STOP, reason, is_deferred=True)
         if self.lot.park_behind([record], *failure).indexes:
             return verdict
         self.parked_keys.discard(record.order_key)  # It was lifted between the two writes.
@@ -271,7 +249,3 @@ class Settlement:
 def _kept(verdict: Verdict, cause: str) -> Verdict:
     reason = f"{cause}. {verdict.reason}"
     return verdict._replace(action=Action.STOP, reason=reason, too_many_fail=True)
-
-
-def record_id(record: Record) -> tuple[str, int]:
-    return record.sequence_number, record.sub_sequence_number

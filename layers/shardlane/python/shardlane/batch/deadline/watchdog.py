@@ -28,7 +28,7 @@ def lead_s(left_s: float) -> float:
     return min(left_s / 4, MAX_LEAD_S, max(MIN_LEAD_S, left_s / 20))
 
 
-def _is_managed() -> bool:
+def is_managed() -> bool:
     return os.environ.get("AWS_LAMBDA_INITIALIZATION_TYPE") == "lambda-managed-instances"
 
 
@@ -63,7 +63,7 @@ class Watch:
             os._exit(EXIT_STATUS)
         self._alarm.cancel()
         self._is_reporting = True
-        self.due_s = self.end_s + (0.0 if _is_managed() else LAMBDA_KILL_S)
+        self.due_s = self.end_s + (0.0 if is_managed() else LAMBDA_KILL_S)
         try:
             threading.Thread(target=self._report, name="shardlane-timeout", daemon=True).start()
         except RuntimeError as error:
@@ -87,7 +87,7 @@ class _Watchdog:
             if not self._is_started:
                 threading.Thread(target=self._run, name="shardlane-watchdog", daemon=True).start()
                 self._is_started = True
-            if not self._watches and _is_managed():
+            if not self._watches and is_managed():
                 # This timer also fires while native code holds the interpreter lock.
                 left_s = max(0.0, watch.end_s - time.monotonic()) + LAMBDA_KILL_S
                 faulthandler.dump_traceback_later(left_s, file=_STDERR, exit=True)

@@ -6,7 +6,7 @@ through ``entrypoint`` runs that code again, so it needs each record in its orig
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
 from typing import Any, Final
 
@@ -40,6 +40,7 @@ class SourceEvent:
         self._unpacked: dict[str, EventRecords] = {}
         self.is_partly_processed = False
         """Whether the function has already passed some of the records to the processor."""
+        self._passed: list[tuple[Sequence[str], Container[str]]] = []
 
     @property
     def is_from_stream(self) -> bool:
@@ -52,6 +53,16 @@ class SourceEvent:
             return any(each["kinesis"]["sequenceNumber"] in self._by_number for each in entries)
         except (KeyError, TypeError):
             return False
+
+    def add_batch(self, keys: Sequence[str], parked_keys: Container[str]) -> None:
+        """Note the keys of a finished batch, and those of them that were parked at its end."""
+        self._passed.append((keys, parked_keys))
+
+    def has_unwritten(self, key: str) -> bool:
+        """Whether the last batch with this key did not park it. The function may then have yet to
+        write those records, and no hold would keep a redrive of later ones from overtaking them."""
+        last = (key not in parked for keys, parked in reversed(self._passed) if key in keys)
+        return next(last, False)
 
     def is_readable(self, record: Record) -> bool:
         """Whether the record's data was valid base64 on delivery."""

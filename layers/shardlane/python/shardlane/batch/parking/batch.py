@@ -72,6 +72,8 @@ class BatchParking:
         from shardlane.parking.stores import MOST_BEHIND
 
         batch = self.batch
+        if self._lacks_hold(batch.records.keys[position]):
+            raise ParkingError("the key was parked meanwhile, so earlier records must finish first")
         positions = batch.next_of_key(position, MOST_BEHIND)
         if position in batch.keys.unkeyed and (hold_ms := self._hold_ms(position)):
             positions = self._unkeyed_holds.admit(positions, hold_ms)
@@ -121,6 +123,7 @@ class BatchParking:
                 hold_ms=hold_ms,
                 holder=self._holder(record),
                 batch_keys=len(self._first_positions),
+                blocker=self._blocker(position),
             )
         except ParkingError as rejection:
             return cannot_park(rejection)
@@ -130,6 +133,19 @@ class BatchParking:
         if self.batch.source is None:
             return record
         return self.batch.source.to_park(record, self.batch.records)
+
+    def _lacks_hold(self, key: str) -> bool:
+        """Whether another writer has parked the key since an earlier batch of this call had it."""
+        source, lot = self.batch.source, self.batch.settlement.lot
+        if source is None or lot is None or not source.has_unwritten(key):
+            return False
+        return all(each.key != key for each in lot.held)
+
+    def _blocker(self, position: int) -> str | None:
+        """Return where the delivery begins, if it cannot advance without this record."""
+        records = self.batch.records
+        is_first = self.batch.budget.is_first and position < records.first_end
+        return records.sequence_numbers[0] if is_first else None
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from shardlane.support.validation import check_integer
 if TYPE_CHECKING:
     from shardlane.batch.redrive.claim_events import Results
     from shardlane.parking.redrive.run import Redrive
+    from shardlane.parking.redrive.scope import KeyScope
     from shardlane.telemetry import BatchMetrics
 
     Send = Callable[[list[Record], Redrive], Results]
@@ -25,6 +27,8 @@ MAX_BATCH_SIZE = 10_000
 """The largest ``BatchSize`` of an event source mapping."""
 DEFAULT_BATCH_SIZE = 800
 """Applies if the mapping's size is unknown. Release 0.3 sent events of up to this size."""
+PAUSE_FACTOR = 20
+"""Redrives that follow a batch and handle nothing use at most a twentieth of the time."""
 
 
 class Redrives:
@@ -33,6 +37,8 @@ class Redrives:
     def __init__(self, runner: Runner, metrics: Callable[[], BatchMetrics | None]) -> None:
         self._runner = runner
         self._metrics = metrics
+        self._paused_until_s = -math.inf
+        """Until then, batches redrive only flowing keys."""
         self.batch_size = _batch_size(os.environ) or max(DEFAULT_BATCH_SIZE, runner.bulk_size or 0)
         """The maximum number of Kinesis records in one event."""
 
@@ -51,26 +57,42 @@ class Redrives:
         *,
         has_entrypoint: bool = False,
     ) -> None:
-        """Redrive busy keys after their settled batch, so that they drain faster than they fill.
+        """Redrive the keys behind which a settled batch has parked records, so that they drain
+        faster than they fill. ``started_s`` is when the invocation began.
 
-        ``started_s`` is when the invocation began. Only under ``entrypoint`` can the function
-        choose a handler for the records of another stream.
+        Without ``entrypoint``, the function may still have to write after this returns, and cannot
+        choose a handler for another stream. Only this stream's flowing keys are then redriven.
         """
         if not (quotas := batch.settlement.drain_quotas()):
             return
-        from shardlane.batch.redrive.open import open_drain
+        from shardlane.parking.redrive.eligibility import may_drain
         from shardlane.parking.redrive.scope import KeyScope
 
-        runner, stream = self._runner, None
+        clock, stream = self._runner.clock, None
+        now_s, now_ms = clock.monotonic_s(), clock.wall_ms()
+        if_due = has_entrypoint and now_s >= self._paused_until_s
+        quotas = {key: n for key, n in quotas.items() if may_drain(key, now_ms, if_due=if_due)}
+        if not quotas:
+            return
         if not has_entrypoint:
             with suppress(BadRecord):
                 stream = batch.records.record(0).stream
         scope = KeyScope(quotas=quotas, stream=stream)
-        used_s = runner.clock.monotonic_s() - started_s
+        if not self._drain(scope, context, send, used_s=now_s - started_s) and if_due:
+            self._paused_until_s = now_s + PAUSE_FACTOR * (clock.monotonic_s() - now_s)
+
+    def _drain(self, scope: KeyScope, context: Any, send: Send, *, used_s: float) -> bool:
+        """Return whether any record was handled."""
+        from shardlane.batch.redrive.open import open_drain
+
+        runner = self._runner
         try:
-            _run(open_drain(scope, runner, context, self._metrics(), used_s=used_s), send)
+            run = open_drain(scope, runner, context, self._metrics(), used_s=used_s)
+            _run(run, send)
         except ParkingError as error:  # the batch is settled, and must not be delivered again
             runner.logger.warning("Could not redrive parked keys after the batch: %s", error)
+            return False
+        return any(each.handled for each in run.redriven.values())
 
 
 def _run(run: Redrive, send: Send) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from shardlane.batch.deadline.watchdog import is_managed
 from shardlane.clock import START_SHARE, Clock, remaining_ms
 from shardlane.errors import RedriveRefused
 from shardlane.parking.events import REDRIVE, SKIP_REV, STREAM, parse_request
@@ -44,6 +45,8 @@ def open_redrive(
     scope = KeyScope(
         hashes=request.keys,
         stream=stream,
+        # A Managed Instance has only so many processes.
+        may_end_process=remaining_ms(context) is not None and not is_managed(),
         skip_first=request.skip_first,
         skip_rev=entries[0][OURS].get(SKIP_REV),
     )

@@ -111,12 +111,22 @@ class Results:
         self.count_failure(position, verdict)
         if verdict.action is Action.STOP:
             self.stopped.add(position)
-            self.schedule.fail(position)
+            if verdict.is_deferred:
+                self._defer(position)
+            else:
+                self.schedule.fail(position)
             return
         if verdict.action is Action.DROP:
             self.dropped[position] = verdict.reason
         self.parked += verdict.action is Action.PARK
         self.schedule.settle(position)
+
+    def _defer(self, position: int) -> None:
+        """The other keys of its aggregate continue, so that one more delivery suffices for all."""
+        records = self.records
+        self.errors.pop(position, None)
+        last = records.positions[records.sequence_numbers[position]][-1]
+        self.schedule.defer(position, max(last + 1, records.first_end))
 
     def drop_again(self, position: int, error: Drop) -> None:
         """Settle a record that an earlier delivery dropped but could not acknowledge."""

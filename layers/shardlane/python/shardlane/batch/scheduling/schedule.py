@@ -134,6 +134,12 @@ class Schedule:
         """The record that was taken stays unsettled. Its key stays claimed; others continue."""
         self.running -= 1
 
+    def defer(self, position: int, end: int) -> None:
+        """The record that was taken stays unsettled. Other keys continue up to ``end``."""
+        self.abandon(position)
+        self._barriers = sorted(each for each in self._barriers if each != position)
+        self.stop(end)
+
     def block(self, keys: Iterable[str]) -> None:
         """Before the first ``take``, keep all records of these keys from starting."""
         self._claimed.update(dict.fromkeys(keys))

@@ -22,6 +22,7 @@ from shardlane.consumer.parking.timeouts import HOLD_MS
 from shardlane.consumer.stats import Counters
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.handling.credit import Credit
+from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
 from shardlane.handling.rules import OVERTAKEN_WARNING, PartialResult
 from shardlane.handling.settlement import Settlement, record_id
 from shardlane.handling.throttling import ExtraAttempts
@@ -63,6 +64,7 @@ class Failures:
         self._loop = asyncio.get_running_loop()
         self.log = FailureLog(policies, counters, self._loop.time)
         self._extra_attempts = ExtraAttempts(policies, self._loop.time, _MAX_EXTRA_ATTEMPTS)
+        self._has_advised = False
         self._credited = 0
         """The number of handled records that ``credit`` has been told about."""
         self._key_counts: dict[ShardProgress, int] = {}
@@ -223,6 +225,7 @@ class Failures:
     async def _judge(self, delivery: Delivery, error: Exception) -> Verdict:
         """Return the verdict on a failure. With ``PARK``, the record is already in the lot."""
         drops = self.policies.of(error).action is Action.DROP
+        oldest, number = delivery.shard.oldest, delivery.sequence_number
         finish = partial(
             self._settlement.finish,
             snapshot(delivery),
@@ -230,6 +233,7 @@ class Failures:
             delivery.failures,
             first_error=delivery.first_error,
             batch_keys=self._count_keys(delivery.shard) if drops else 0,
+            blocker=number if oldest is None or oldest.sequence_number == number else None,
         )
         if self._parking is None:
             return finish()
@@ -261,6 +265,9 @@ class Failures:
         self, delivery: Delivery, error: Exception, verdict: Verdict, due_s: _DueTimes
     ) -> None:
         self.log.verdict(delivery, error, verdict)
+        if not self._has_advised and (name := self._settlement.unrecognized_class):
+            self._has_advised = True
+            self.log.warn(IS_OUTAGE_ADVICE, name)
         if verdict.action in (Action.PARK, Action.DROP):
             self._channel.settle(delivery)
             return

@@ -6,7 +6,7 @@ Keys that were parked for the same error class probably have the same cause.
 - Any success starts a *round* for its class, in which the keys that failed before it get one
   attempt each. Three consecutive failures suspend the round.
 
-Neither applies to a key that crashed or hung.
+``eligibility.attempt_for`` says which keys qualify.
 """
 
 from __future__ import annotations
@@ -24,8 +24,6 @@ from shardlane.parking.redrive.scope import KeyScope
 
 MAX_PROBES = 3
 """Per minute, for all processes together."""
-KEYS_PER_PROBE = 4
-"""Limits how often the few bad records of a small class repeat their side effects."""
 MAX_SAMPLED_KEYS = 100
 """The waiting keys of one class among which the probes rotate."""
 MAX_EARLY_FAILURES = 3
@@ -103,7 +101,7 @@ class EarlyRetries:
         for name, sample in sorted(self._waiting.items()):
             keys = [sample[x] for x in sorted(sample.keys() - chosen) if not sample[x].tries.rests]
             if not self._failures[name]:
-                candidates += self._rotate(keys, len(keys) // KEYS_PER_PROBE)
+                candidates += self._rotate(keys)
         if not candidates:
             return []
         self._state = self._read_state()
@@ -111,7 +109,7 @@ class EarlyRetries:
             return []
         self._state.probed_minute = self._minute
         self._save_state()
-        return self._rotate(candidates, len(candidates))
+        return sorted(self._rotate(candidates), key=lambda key: key.is_suspect)
 
     def succeeded(self, key: ParkedKey, *, was_early: bool) -> None:
         name, recovered = key.error_class, self._recovered
@@ -135,10 +133,10 @@ class EarlyRetries:
             return None
         return Recovered(self._recovered[name], self._state.rounds.get(name))
 
-    def _rotate(self, keys: list[ParkedKey], count: int) -> list[ParkedKey]:
+    def _rotate(self, keys: list[ParkedKey]) -> list[ParkedKey]:
         """Choose other keys each minute. Simultaneous runs choose the same keys, so the holds
         keep them from trying more."""
-        count = min(count, MAX_PROBES)
+        count = min(len(keys), MAX_PROBES)
         return [keys[(self._minute * count + index) % len(keys)] for index in range(count)]
 
     @cached_property

@@ -5,10 +5,18 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-from shardlane.parking.keys import BUSY_KEY_RECORDS, MINUTE_MS, SCHEDULE_TOLERANCE_MS, ParkedKey
+from shardlane.parking.keys import (
+    BUSY_KEY_RECORDS,
+    BUSY_KEY_WAIT_MS,
+    MINUTE_MS,
+    SCHEDULE_TOLERANCE_MS,
+    ParkedKey,
+)
 from shardlane.parking.redrive.scope import KeyScope
 
 ROUND_INTERVAL_MS = 4 * MINUTE_MS - SCHEDULE_TOLERANCE_MS
+MIN_PARKED_MS = 10_000
+"""Keeps a batch from repeating a record that the previous batch has just parked."""
 
 
 class Attempt(Enum):
@@ -46,8 +54,10 @@ def attempt_for(
     """
     if key.tries.is_due(now_ms):
         return Attempt.DUE
-    if key.is_suspect or (key.count >= BUSY_KEY_RECORDS and not key.tries.rests):
-        return None  # A busy key is tried every minute anyway.
+    if key.is_held(now_ms) or (key.is_suspect and not scope.may_end_process):
+        return None
+    if key.count >= BUSY_KEY_RECORDS and key.tries.due_ms <= now_ms + BUSY_KEY_WAIT_MS:
+        return None  # The next run tries it anyway.
     if now_ms + SCHEDULE_TOLERANCE_MS - key.tried_ms < MINUTE_MS:
         return None
     if (scope.stream is not None and key.stream not in ("", scope.stream)) or not scope.admits(key):
@@ -55,3 +65,11 @@ def attempt_for(
     if recovered and key.tried_ms < min(recovered.succeeded_ms, recovered.current_round_ms(now_ms)):
         return Attempt.EARLY
     return Attempt.PROBE
+
+
+def may_drain(key: ParkedKey, now_ms: float, *, if_due: bool) -> bool:
+    """Return whether a batch that has parked records behind this key also redrives it."""
+    if key.is_suspect:
+        return False
+    is_due = key.tries.is_due(now_ms) and now_ms - key.since_ms > MIN_PARKED_MS
+    return key.flowing or (if_due and is_due)

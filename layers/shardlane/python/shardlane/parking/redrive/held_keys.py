@@ -95,10 +95,10 @@ class HeldKeys:
     def put_back_as_suspect(self, hold: Hold) -> None:
         """Put back a key whose first record hung after the key was parked for another error.
 
-        It is tried again as a suspect, but never early or within a batch's invocation.
+        It is tried again as a suspect, unless ending the process could stop the stream.
         """
         self.for_each([hold], self.pause)
-        if hold.attempt is Attempt.DUE and not self.scope.is_drain:
+        if self.scope.may_end_process or (hold.attempt is Attempt.DUE and not self.scope.is_drain):
             self._suspects.append(replace(hold.key, holder=None))
         else:
             del self.report.results[hold.key.key_hash]

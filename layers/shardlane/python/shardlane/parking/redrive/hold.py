@@ -98,6 +98,11 @@ class Hold:
         """Whether the key must run alone, one record at a time."""
         return self.is_suspect and self.report.handled < MOST_BEHIND
 
+    @property
+    def is_probe(self) -> bool:
+        """Whether the key is only a sample, which has not made any progress yet."""
+        return self.attempt is Attempt.PROBE and not self.has_progressed
+
     def renew(self, until_ms: int) -> bool:
         """Extend the hold and read the key's version. Return False if the hold is gone."""
         self.page, self.is_last_page = [], False
@@ -172,7 +177,7 @@ class Hold:
         if self.attempt is Attempt.EARLY or (failure.is_outage and others_succeed):
             # The wait starts again, but it does not grow.
             tries = tries._replace(times=max(0, tries.times - 1))
-        if self.attempt is not Attempt.PROBE or self.has_progressed:
+        if not self.is_probe:
             tries = replace(self.key, tries=tries).after_failure(now_ms)
         self.release(tries, flowing=False)
 

@@ -134,6 +134,8 @@ class Redrive:
         """
         if not is_quick_outage(self.policies, error, ran_s):
             return None
+        if all(hold.is_probe for hold, _ in self._claims.current):
+            return None  # Probes are frequent, so each makes one call to a sink that is down.
         if self._extra_attempts.is_suspended:
             return None  # Retrying each key of a dead tenant would delay the keys that are fixed.
         verdict = self._extra_attempts.judge(

@@ -21,6 +21,9 @@ class KeyScope:
     """If set, records that are stored under another stream name stay parked."""
     admits: Callable[[ParkedKey], bool] = lambda key: True
     """A key that this function rejects is not tried and keeps its schedule."""
+    may_end_process: bool = False
+    """Whether keys that crashed or hung are also tried before they are due. A scheduled invocation
+    has a process to itself, whereas a worker's crash stops all of its shards."""
     skip_first: str = ""
     """The reason for deleting each key's first record without handling it."""
     skip_rev: str | None = None
