@@ -39,7 +39,8 @@ def find_interpreter(runtime_name: str) -> str:
 def compile_layer(folder: Path, interpreter: str) -> None:
     """Adds bytecode to the layer's ``python`` folder. The same sources give the same bytes."""
     # The archive resets file times, so bytecode that is validated by time would be ignored.
-    options = ["-q", "-f", "--invalidation-mode=unchecked-hash", "-d", "/opt/python"]
+    # Unchecked bytecode would still run after a later layer has replaced its source.
+    options = ["-q", "-f", "--invalidation-mode=checked-hash", "-d", "/opt/python"]
     done = _run(interpreter, "-m", "compileall", *options, str(folder))
     if done.returncode != 0:
         raise BundleError(

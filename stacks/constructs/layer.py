@@ -16,6 +16,7 @@ from constructs import Construct
 
 from .bytecode import compile_layer, find_interpreter
 from .errors import BundleError
+from .package_checks import BytecodeCheck
 from .pip_install import COMPILED_SUFFIXES, INSTALLER_NOTES
 
 POWERTOOLS = "aws-lambda-powertools"
@@ -39,7 +40,7 @@ class ShardlaneLayer(lambda_.LayerVersion):
             contains Powertools' optional dependencies, such as Pydantic or the X-Ray SDK.
         bytecode_for: The function's runtime. The layer then includes bytecode for it, which
             shortens cold starts. That version of Python must run the app or be on the `PATH`, for
-            example as `python3.13`. Other runtimes ignore the bytecode and use the source.
+            example as `python3.13`. Another runtime ignores the bytecode, and synthesis warns.
 
     Raises:
         RuntimeError: A package or the Python of `bytecode_for` is not installed, or a package's
@@ -82,6 +83,8 @@ class ShardlaneLayer(lambda_.LayerVersion):
         # Lambda uses the list only to filter layers, and rejects a runtime that it does not know.
         resource = cast(lambda_.CfnLayerVersion, self.node.default_child)
         resource.compatible_runtimes = [each.name for each in known.values()]
+        if bytecode_for:
+            self.node.add_validation(BytecodeCheck(resource, bytecode_for.name))
 
 
 def _shardlane_files() -> Files:

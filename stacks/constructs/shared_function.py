@@ -13,6 +13,7 @@ from constructs import Construct, IConstruct
 from .alarms import AlarmProps, prefix_of
 from .function_checks import unqualified
 from .mapping_props import MappingProps
+from .package_checks import ExtensionCheck
 from .parking_lot import LotPart
 from .redrive_schedule import RedriveSchedule
 
@@ -34,8 +35,9 @@ class Member:
 class SharedFunction(Construct):
     """The consumers of one function and of its aliases and versions, in order."""
 
-    def __init__(self, scope: Construct, construct_id: str) -> None:
+    def __init__(self, scope: Construct, construct_id: str, function: lambda_.IFunction) -> None:
         super().__init__(scope, construct_id)
+        self.node.add_validation(ExtensionCheck(function))
         self.members: list[Member] = []
         Aspects.of(self).add(_OverrideWarnings(self.members), priority=AspectPriority.READONLY)
 
@@ -44,7 +46,7 @@ class SharedFunction(Construct):
         function = unqualified(function)
         # In Python, an imported function cannot be the scope of a construct.
         stack, name = function.stack, f"ShardlaneConsumers{function.node.addr}"
-        return cast(SharedFunction, stack.node.try_find_child(name) or cls(stack, name))
+        return cast(SharedFunction, stack.node.try_find_child(name) or cls(stack, name, function))
 
     def add(self, member: Member) -> None:
         self.members.append(member)

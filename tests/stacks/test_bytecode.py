@@ -1,5 +1,6 @@
 """The layer's bytecode, and the runtimes that can use the layer."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -53,6 +54,14 @@ def test_python_uses_the_bytecode_although_the_file_times_have_changed(asset):
     ours = [each for each in loaded if str(asset) in each]
     assert ours
     assert all(each.endswith(".pyc'") for each in ours)
+
+
+def test_a_later_layer_replaces_a_compiled_module(asset, tmp_path):
+    opt = shutil.copytree(asset / "python", tmp_path / "python")
+    (opt / "shardlane/__init__.py").write_text("print('later layer')")
+    command = [sys.executable, "-B", "-c", "import shardlane"]
+    done = subprocess.run(command, cwd=opt, capture_output=True, text=True, check=True)
+    assert done.stdout == "later layer\n"
 
 
 def test_the_dependencies_layer_is_compiled_after_it_is_cleaned(tmp_path, monkeypatch):
