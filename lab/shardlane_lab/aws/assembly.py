@@ -26,7 +26,7 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
     config = _config(app)
     if shutil.which("node") is None:
         raise AssemblyError(
-            "the AWS CDK needs Node.js 20 or newer and `node` is not on the PATH: install it"
+            "the AWS CDK needs Node.js 22 or later, and `node` is not on the PATH: install it"
         )
     environment = os.environ | {
         "CDK_OUTDIR": str(outdir.resolve()),
@@ -111,6 +111,18 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
     if not stacks:
         raise TemplateError(f"{folder / 'manifest.json'} lists no stacks")
     return tuple(stacks)
+
+
+def synthesis_warnings(folder: Path, warning_id: str) -> Iterator[str]:
+    """Yields the warnings with this ID that the app has not acknowledged."""
+    for artifact in _read(folder / "manifest.json").get("artifacts", {}).values():
+        metadata = artifact.get("metadata", {})
+        if (file := artifact.get("additionalMetadataFile")) and (folder / file).is_file():
+            metadata |= _read(folder / file)
+        for path, entries in metadata.items():
+            for entry in entries:
+                if entry.get("type") == "aws:cdk:warning" and warning_id in str(entry.get("data")):
+                    yield f"{path.lstrip('/')}: {entry['data']}"
 
 
 def _stack(folder: Path, artifact_id: str, properties: Mapping[str, Any]) -> Stack:

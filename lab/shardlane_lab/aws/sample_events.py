@@ -1,4 +1,4 @@
-"""Moves the fixed times of a sample event to the present."""
+"""Prepares the events that ``invoke`` sends."""
 
 from __future__ import annotations
 
@@ -8,11 +8,27 @@ import json
 from contextlib import suppress
 from typing import Any
 
+from shardlane.record import Record
 from shardlane_lab.errors import LabError
+from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION
 
 _ARRIVAL = "approximateArrivalTimestamp"
 _LOAD_TIMES = ("sent_ms", "scheduled_ms")
 """The producer's times in a payload of the measurement app."""
+
+
+def event_of(payload: bytes, key: str, stream: str, now_ms: float) -> dict[str, Any]:
+    """Returns a Kinesis event with one record, which arrived at ``now_ms``."""
+    record = Record(
+        stream=stream,
+        shard_id="shardId-000000000000",
+        sequence_number="1",
+        partition_key=key,
+        data=payload,
+        arrival_ms=round(now_ms),
+        source_arn=f"arn:aws:kinesis:{LOCAL_REGION}:{LOCAL_ACCOUNT}:stream/{stream}",
+    )
+    return {"Records": [record.to_event()]}
 
 
 def arrived_at(event: dict[str, Any], now_ms: float) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from shardlane_lab.aws.local_python import local_runtime
 from shardlane_lab.kinesis.account import LOCAL_ACCOUNT as LOCAL_ACCOUNT
 from shardlane_lab.kinesis.account import LOCAL_REGION as LOCAL_REGION
 from shardlane_lab.kinesis.http import HttpServer, Reply, Request
@@ -197,7 +198,7 @@ class Sandbox:
         """Starts the process and waits until it asks for work; anything but ``None`` is why it
         never will."""
         self._unusable = True
-        self._write(f"INIT_START Runtime Version: {self._config.runtime} (local)")
+        self._write(f"INIT_START Runtime Version: {local_runtime()} (local)")
         address = f"127.0.0.1:{await self._api.start()}"
         self._logs = LogPipe(self._write)
         environment = sandbox_environment(self._config, address, self._log_stream, self._endpoints)

@@ -16,7 +16,7 @@ from typing import Any
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.common.terminal import Parser, exit_status
-from shardlane_lab.cli import dashboard, experiments, poison, predictions, services, verify
+from shardlane_lab.cli import dashboard, experiments, invoke, poison, predictions, services, verify
 from shardlane_lab.errors import EXTRAS, LabError
 
 
@@ -30,10 +30,10 @@ def parser() -> Parser:
     top.add_argument("--version", action="version", version=shown)
     commands: Any = top.add_subparsers(dest="command", metavar="COMMAND")
     for add in (
+        *(invoke.add_invoke, services.add_up, verify.add_verify),
         *(experiments.add_demo, experiments.add_run, experiments.add_report),
         *(dashboard.add_dashboard, poison.add_poison, predictions.add_plan),
-        *(predictions.add_validate, services.add_up, services.add_invoke, services.add_kinesis),
-        verify.add_verify,
+        *(predictions.add_validate, services.add_kinesis),
     ):
         add(commands)
     return top

@@ -1,4 +1,4 @@
-"""The commands that run local services: ``kinesis``, ``up`` and ``invoke``."""
+"""The commands that run local services: ``kinesis`` and ``up``."""
 
 from __future__ import annotations
 
@@ -7,22 +7,17 @@ import asyncio
 import json
 import shlex
 import sys
-import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from shardlane_cli.common.files import read_json
 from shardlane_cli.common.text import printable
-from shardlane_lab.aws.sample_events import arrived_at
-from shardlane_lab.cli.options import ASSEMBLY, add_app, template
+from shardlane_lab.cli.options import add_app, template
 from shardlane_lab.errors import LabError
 from shardlane_lab.virtual_time import end_task
 
 if TYPE_CHECKING:
-    from shardlane_lab.aws.sandbox import InvokeResult
     from shardlane_lab.aws.stack import StackOptions
     from shardlane_lab.aws.template import Template
 
@@ -195,32 +190,19 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def execute_up(given: argparse.Namespace) -> int:
+    from shardlane_lab.cli.local_warnings import report
+
     if given.watch and given.assembly is not None:
         raise LabError("--watch needs the source folders: use --app instead of --assembly")
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     deployed = template(given, FROM_SOURCE if given.watch else None)
-    _warn_about_missing_imports(deployed)
+    report(deployed.functions, given.assembly)
     asyncio.run(_serve(deployed, _options_up(given), given))
     return 0
 
 
-def _warn_about_missing_imports(deployed: Template) -> None:
-    from shardlane_lab.aws.missing_imports import missing_imports
-
-    for function in deployed.functions:
-        for package, origin in missing_imports(function).items():
-            remedy = "Add the package to the function's code or to a layer."
-            if package in ("shardlane", "aws_lambda_powertools"):
-                remedy = "Add shardlane_cdk.ShardlaneLayer to the function's layers."
-            warning = (
-                f"warning: {function.name} imports {package} ({origin}), which is not in its code, "
-                f"its layers or the Lambda runtime. The import will fail on AWS. {remedy}"
-            )
-            print(printable(warning), file=sys.stderr, flush=True)
-
-
-def _log_text(entry: str, prefix: str = "") -> str:
+def log_text(entry: str, prefix: str = "") -> str:
     """Escapes control characters, except the line breaks and tabs of Lambda's log format."""
     fields = entry.replace("\xa0", " ").split("\t")  # the runtime indents with no-break spaces
     return indent("\t".join(printable(field, multiline=True) for field in fields), prefix)
@@ -252,7 +234,7 @@ async def _serve(deployed: Template, options: StackOptions, given: argparse.Name
         if given.verbose or not (line.startswith(_OF_THE_SERVICE) or '"_aws"' in line):
             # A program that reads JSON reads nothing else.
             print(
-                _log_text(line, f"{function_name}  "),
+                log_text(line, f"{function_name}  "),
                 file=sys.stderr if given.json else None,
                 flush=True,
             )
@@ -280,63 +262,3 @@ def _say_up(variables: Mapping[str, str], given: argparse.Namespace) -> None:
         return
     print(exports, flush=True)
     print("# Running. Press Ctrl+C to stop.", flush=True)
-
-
-def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "invoke",
-        help="invoke one of a CDK app's functions with a sample event",
-        description="Runs the function in the Lambda runtime interface client with the "
-        "environment, layers and timeout from the template. The app's tables, queues and streams "
-        "are available and empty. Writes the response to stdout and the logs to stderr.",
-    )
-    parser.add_argument("function", help="function name, for example order-latency-efo")
-    parser.add_argument("event", type=Path, help="JSON file, for example tests/events/efo.json")
-    parser.add_argument(
-        "--now",
-        action="store_true",
-        help="move the event's timestamps so that its newest record has just arrived",
-    )
-    add_app(parser)
-    parser.set_defaults(execute=execute_invoke)
-
-
-def execute_invoke(given: argparse.Namespace) -> int:
-    event = read_event(given.event)
-    if given.now:
-        arrived_at(event, 0)  # Rejects another kind of event before synthesis, which is slow.
-    if given.assembly is None:
-        print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
-    deployed = template(given)
-    if given.assembly is None:
-        hint = f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step."
-        print(hint, file=sys.stderr, flush=True)
-    result = asyncio.run(_invoked(deployed, given.function, event, arrives_now=given.now))
-    for line in result.log_lines:
-        print(_log_text(line), file=sys.stderr)
-    print(json.dumps(result.payload if result.error is None else result.error, indent=2))
-    return 0 if result.error is None else 1
-
-
-async def _invoked(
-    deployed: Template, name: str, event: dict[str, Any], *, arrives_now: bool
-) -> InvokeResult:
-    from shardlane_lab.aws.stack import LocalStack
-
-    alone = replace(deployed, functions=(deployed.function(name),), mappings=(), schedules=())
-    _warn_about_missing_imports(alone)
-    async with LocalStack(alone) as stack:
-        if arrives_now:
-            event = arrived_at(event, time.time() * 1000)
-        return await stack.functions[name].invoke(event)
-
-
-def read_event(path: Path) -> dict[str, Any]:
-    """Raises ``LabError`` unless the file holds a JSON object."""
-    event = read_json(path)
-    if not isinstance(event, dict):
-        raise LabError(
-            f'the event {path} must be a JSON object such as {{"Records": [...]}}, '
-            f"got {type(event).__name__}"
-        )
-    return event

@@ -1,0 +1,138 @@
+"""``shardlane-lab invoke``: runs one function of a CDK app with one event."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import codecs
+import json
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from shardlane_cli.common.files import InputError, decode, read_bytes, read_json
+from shardlane_cli.common.payloads import (
+    MAX_PAYLOAD_BYTES,
+    is_json_document,
+    is_plain_text,
+    kind_of,
+)
+from shardlane_cli.common.terminal import counted
+from shardlane_lab.aws.sample_events import arrived_at, event_of
+from shardlane_lab.cli.options import ASSEMBLY, add_app, template
+from shardlane_lab.cli.services import log_text
+from shardlane_lab.errors import LabError
+
+if TYPE_CHECKING:
+    from shardlane_lab.aws.sandbox import InvokeResult
+    from shardlane_lab.aws.template import Template
+
+MAX_KEY_CHARACTERS = 256
+_BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+_PAYLOAD_HINT = "If the file is a record's payload, add --key KEY to wrap it in a Kinesis event."
+
+
+def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    parser = commands.add_parser(
+        "invoke",
+        help="invoke one of a CDK app's functions with a sample event or payload",
+        description="Runs the function in the Lambda runtime interface client with the "
+        "environment, layers and timeout from the template. The app's tables, queues and streams "
+        "are available and empty. Writes the response to stdout and the logs to stderr.",
+    )
+    parser.add_argument("function", help="function name, for example order-latency-efo")
+    parser.add_argument(
+        "event",
+        type=Path,
+        help="JSON event, or a record's payload with --key; - reads standard input",
+    )
+    parser.add_argument(
+        "--key",
+        type=_partition_key,
+        help="send the file as the payload of one Kinesis record with this partition key",
+    )
+    parser.add_argument(
+        "--now",
+        action="store_true",
+        help="move the event's timestamps so that its newest record has just arrived",
+    )
+    add_app(parser)
+    parser.set_defaults(execute=execute_invoke)
+
+
+def _partition_key(text: str) -> str:
+    if not 1 <= len(text) <= MAX_KEY_CHARACTERS:
+        raise argparse.ArgumentTypeError(
+            f"must have 1 to {MAX_KEY_CHARACTERS} characters, got {len(text)}"
+        )
+    return text
+
+
+def execute_invoke(given: argparse.Namespace) -> int:
+    from shardlane_lab.cli.local_warnings import report
+
+    # The file is checked before synthesis, which is slow.
+    content = read_event(given.event) if given.key is None else read_payload(given.event)
+    if given.now and isinstance(content, dict):
+        arrived_at(content, 0)
+    if given.assembly is None:
+        _note("Synthesizing the CDK app …")
+    deployed = template(given)
+    if given.assembly is None:
+        _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
+    function = deployed.function(given.function)
+    report([function], given.assembly)
+
+    def event_at(now_ms: float) -> dict[str, Any]:
+        if isinstance(content, dict):
+            return arrived_at(content, now_ms) if given.now else content
+        _note(f"Sending one record: {counted(len(content), 'byte')}, {kind_of(content)}.")
+        streams = (each.stream for each in deployed.mappings_of(function.name))
+        return event_of(content, given.key, next(streams, "stream"), now_ms)
+
+    alone = replace(deployed, functions=(function,), mappings=(), schedules=())
+    result = asyncio.run(_invoked(alone, event_at))
+    for line in result.log_lines:
+        _note(log_text(line))
+    print(json.dumps(result.payload if result.error is None else result.error, indent=2))
+    is_other_event = isinstance(content, dict) and "Records" not in content
+    if is_other_event and result.failed and deployed.mappings_of(function.name):
+        _note(f'The event has no "Records". {_PAYLOAD_HINT}')
+    return 0 if result.error is None else 1
+
+
+async def _invoked(alone: Template, event_at: Callable[[float], dict[str, Any]]) -> InvokeResult:
+    from shardlane_lab.aws.stack import LocalStack
+
+    async with LocalStack(alone) as stack:
+        (function,) = stack.functions.values()
+        return await function.invoke(event_at(time.time() * 1000))
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def read_event(path: Path) -> dict[str, Any]:
+    """Raises ``LabError`` unless the file holds a JSON object."""
+    event = read_json(path)
+    if not isinstance(event, dict):
+        raise LabError(
+            f'the event {path} must be a JSON object such as {{"Records": [...]}}, '
+            f"got {type(event).__name__}. {_PAYLOAD_HINT}"
+        )
+    return event
+
+
+def read_payload(path: Path) -> bytes:
+    """Returns the file's bytes. Text in another Unicode encoding is converted to plain UTF-8."""
+    data = read_bytes(path, max_bytes=MAX_PAYLOAD_BYTES)
+    if data.startswith(_BYTE_ORDER_MARKS) or is_json_document(data):
+        with suppress(InputError):  # Binary data can start like a byte order mark.
+            if is_plain_text(text := decode(data, path, newline=None).encode()):
+                return text
+    return data
