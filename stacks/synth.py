@@ -22,7 +22,9 @@ BUNDLING_FAILED = "Failed to bundle asset"
 # Who reads the templates finds each asset's folder in them; the CDK command line sets it too.
 ASSET_METADATA = {"aws:cdk:enable-asset-metadata": True}
 NO_BUNDLING: dict[str, list[str]] = {"aws:cdk:bundling-stacks": []}
+REQUIRED_NODE = 22
 OLDEST_NODE = 20
+"""It has reached its end of life but still works, so it is not rejected."""
 # jsii's own switch (@jsii/check-node): a list of the major versions whose end of life it is not to
 # warn of. Its banner of 11 lines, once a process, would hide what matters.
 SILENCE = "JSII_SILENCE_WARNING_END_OF_LIFE_NODE_VERSION"
@@ -80,7 +82,7 @@ def prepare_node() -> None:
     program = os.environ.get("JSII_NODE", "node")
     if shutil.which(program) is None:
         raise NodeError(
-            f"the AWS CDK needs Node.js {OLDEST_NODE} or newer, and `{program}` is not on the "
+            f"the AWS CDK needs Node.js {REQUIRED_NODE} or later, and `{program}` is not on the "
             "PATH: install it from https://nodejs.org, or set JSII_NODE to its path"
         )
     version = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
@@ -94,6 +96,6 @@ def check_version(program: str, version: str) -> None:
     match = re.match(r"v(\d+)\.", version)
     if match is None or int(match[1]) < OLDEST_NODE:
         raise NodeError(
-            f"the AWS CDK needs Node.js {OLDEST_NODE} or newer; `{program} --version` printed "
+            f"the AWS CDK needs Node.js {REQUIRED_NODE} or later; `{program} --version` printed "
             f"{version!r}"
         )

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 
 PYTHON = (3, 11)
-NODE = 20
+NODE = 20  # It has reached its end of life but still works, so it is not rejected.
 
 
 def problems() -> Iterator[str]:
@@ -35,12 +35,12 @@ def problems() -> Iterator[str]:
         yield "Python's venv module is missing. On Debian: apt-get install python3-venv"
     node = shutil.which("node")
     if node is None:
-        yield "The AWS CDK requires Node.js 20 or later, but `node` is not on the PATH."
+        yield "The AWS CDK requires Node.js 22 or later, but `node` is not on the PATH."
         return
     version = subprocess.run([node, "--version"], capture_output=True, text=True, check=False)
     found = version.stdout.strip().lstrip("v")
     if not found.split(".")[0].isdigit() or int(found.split(".")[0]) < NODE:
-        yield "Node.js 20 or later is required, but " + node + " is " + (found or "unknown") + "."
+        yield "Node.js 22 or later is required, but " + node + " is " + (found or "unknown") + "."
 
 
 if __name__ == "__main__":

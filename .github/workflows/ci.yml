@@ -21,5 +21,5 @@ jobs:
       - uses: actions/setup-python@v6
         with: {python-version: "${{ matrix.python }}"}
       - uses: actions/setup-node@v5
-        with: {node-version: 20}
+        with: {node-version: 22}
       - run: bash .ci/run

@@ -31,13 +31,13 @@ from tests.stacks.conftest import DISTINCT, ECR_IMAGE, OTHERWISE, Synthesized
 
 def test_a_missing_node_is_named_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("JSII_NODE", "no-such-node")
-    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer, and `no-such-node` is not"):
+    with pytest.raises(NodeError, match=r"needs Node\.js 22 or later, and `no-such-node` is not"):
         prepare_node()
 
 
 @pytest.mark.parametrize("version", ["v18.20.4", "v8.0.0", "", "20.1.0"])
 def test_an_old_or_odd_node_is_refused(version: str) -> None:
-    with pytest.raises(NodeError, match=r"needs Node\.js 20 or newer; `node --version` printed"):
+    with pytest.raises(NodeError, match=r"needs Node\.js 22 or later; `node --version` printed"):
         check_version("node", version)
 
 
@@ -90,7 +90,7 @@ def _run_app(**environment: str) -> subprocess.CompletedProcess[str]:
 def test_app_py_says_in_one_line_what_is_missing() -> None:
     done = _run_app(JSII_NODE="no-such-node")
     assert done.returncode == 1
-    assert done.stderr.startswith("error: the AWS CDK needs Node.js 20 or newer")
+    assert done.stderr.startswith("error: the AWS CDK needs Node.js 22 or later")
     assert done.stderr.count("\n") == 1
 
 

@@ -136,7 +136,7 @@ def test_a_missing_node_is_named(
     monkeypatch.setenv("PATH", str(tmp_path))
     status, error = said(capsys, "run", "round-1", "--out", tmp_path, "--app", tmp_path)
     assert status == 2
-    assert "needs Node.js 20 or newer" in error
+    assert "needs Node.js 22 or later" in error
 
 
 def test_a_report_of_nothing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
