@@ -1,4 +1,4 @@
-"""The CDK application. ``npx aws-cdk@2 deploy --all`` runs this file."""
+"""The CDK application. ``npx aws-cdk@latest deploy --all`` runs this file."""
 
 from __future__ import annotations
 

@@ -194,7 +194,7 @@ def extract(release: str, folder: Path) -> Path:
 def cdk(folder: Path, *arguments: str) -> None:
     print(f"$ cdk {shlex.join(arguments)}", flush=True)
     subprocess.run(
-        ["npx", "--yes", "aws-cdk@2", "--no-notices", *arguments], cwd=folder, check=True
+        ["npx", "--yes", "aws-cdk@latest", "--no-notices", *arguments], cwd=folder, check=True
     )
 
 

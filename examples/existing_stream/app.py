@@ -1,4 +1,4 @@
-"""Connects a function to an existing stream: `npx aws-cdk@2 deploy -c stream_arn=ARN`."""
+"""Connects a function to an existing stream: `npx aws-cdk@latest deploy -c stream_arn=ARN`."""
 
 from pathlib import Path
 

@@ -54,7 +54,7 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
     if not stacks:
         raise LabError(
             f"stack {name} does not exist in this account and Region; deploy it with "
-            f"`npx aws-cdk@2 deploy -c stage={shell_word(stage)}` or choose another --stage"
+            f"`npx aws-cdk@latest deploy -c stage={shell_word(stage)}` or choose another --stage"
         )
     outputs = outputs_of(stacks.values())
     if missing := ", ".join(each for each in OUTPUTS if each not in outputs):

@@ -59,7 +59,7 @@ def _aws(arguments):
 
 
 def _cdk(arguments):
-    assert arguments[0] == "aws-cdk@2"
+    assert arguments[0] == "aws-cdk@latest"
     assert arguments[1] in CDK_COMMANDS
 
 
