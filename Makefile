@@ -59,6 +59,8 @@ soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)
 	@$(BIN)/python tools/soak.py --share $(SHARE)
 
 peers: setup ## Test with real databases, OpenTofu and third-party consumers (see CONTRIBUTING.md)
+	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers -r tests/shardlane/peers_clients.txt
+	@PYTHONPATH=.venv/peers $(BIN)/python -m pytest -q -W ignore::DeprecationWarning tests/shardlane/peers_clients.py
 	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
 	@$(BIN)/python tools/check_terraform.py

@@ -1,10 +1,13 @@
 """Classifies errors that real clients raise against loopback stubs.
 
-``python -m bench.databases`` does the same with real database servers.
+``python -m bench.databases`` does the same with real database servers, and
+``peers_clients.py`` with the clients that only ``make peers`` installs.
 """
 
 import asyncio
 import contextlib
+import json
+import smtplib
 import socket
 import socketserver
 import sqlite3
@@ -14,6 +17,7 @@ import urllib.error
 import urllib.request
 
 import aiohttp
+import boto3
 import httpx
 import psycopg
 import pymysql
@@ -24,6 +28,7 @@ import sqlalchemy
 import tenacity
 import urllib3
 from aws_lambda_powertools.utilities.batch import process_partial_response
+from botocore.config import Config
 
 from shardlane import (
     BadRecord,
@@ -226,6 +231,48 @@ def test_the_sqlstate_decides(state, outage):
 def test_the_redis_reply_decides(code, outage):
     with stub(b"-%s from the stub\r\n" % code) as port:
         assert waits(lambda: use_redis(port), "from the stub") == outage
+
+
+def aws_waits(service, call, status, code, **fields):
+    body = json.dumps({"__type": code, **fields}).encode()
+    header = b"\r\nx-amzn-ErrorType: %s\r\n" % code.encode()
+    with stub(http_response(status, len(body)).replace(b"\r\n", header, 1) + body, b"") as port:
+        config = Config(retries={"total_max_attempts": 1})
+        client = boto3.client(service, endpoint_url=f"http://{HOST}:{port}", config=config)
+        with contextlib.closing(client):
+            return waits(lambda: call(client), code)
+
+
+@pytest.mark.parametrize(("status", "outage"), cases([0, 429, 503], [400, 415]))
+def test_the_status_of_a_sagemaker_container_decides(status, outage):
+    def invoke(client):
+        client.invoke_endpoint(EndpointName="model", Body=b"1")
+
+    reply = {"status": 424, "code": "ModelError", "OriginalStatusCode": status}
+    assert aws_waits("sagemaker-runtime", invoke, **reply) == outage
+
+
+@pytest.mark.parametrize(
+    ("code", "outage"),
+    cases(["ActiveStatementsExceeded", "ActiveSessionsExceeded", "QueryTimeout"], ["Validation"]),
+)
+def test_the_code_of_the_redshift_data_api_decides(code, outage):
+    def execute(client):
+        client.execute_statement(Sql="select 1", Database="shop")
+
+    assert aws_waits("redshift-data", execute, 400, f"{code}Exception") == outage
+
+
+@pytest.mark.parametrize("accepted_commands", [1, 2, 3], ids=["MAIL", "RCPT", "DATA"])
+@pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
+def test_the_smtp_reply_decides(accepted_commands, code, outage):
+    def send():
+        with contextlib.closing(smtplib.SMTP(HOST, port, "shop")) as client:
+            client.sendmail("shop@example.com", "alice@example.com", "Thank you.")
+
+    replies = [b"250 OK\r\n"] * accepted_commands + [b"%d from the stub\r\n" % code]
+    with stub(*replies, greeting=b"220 ready\r\n") as port:
+        assert waits(send, "from the stub") == outage
 
 
 def test_the_sqlite_result_code_decides(tmp_path):

@@ -72,7 +72,7 @@ def _wrapped(error: Exception) -> Iterator[Exception]:
 def _by_built_in_rules(error: Exception) -> bool | None:
     if isinstance(error, Outage | BadRecord | HandlerTimeout):
         return isinstance(error, Outage)
-    for rule in (_aws, _mysql, _sqlstate, _sqlite, _redis, _search, _http, _connection):
+    for rule in _RULES:
         try:
             verdict = rule(error)
         except Exception:  # An application's exception may use these attributes for anything.
@@ -86,6 +86,9 @@ def _aws(error: Exception) -> bool | None:
     response = _attribute(error, "response")
     if "ClientError" not in _class_names(error) or not isinstance(response, Mapping):
         return None
+    if (status := response.get("OriginalStatusCode")) is not None:
+        # SageMaker reports the response of a model's container, or 0 if there was none.
+        return status == 0 or bool(_http_status(status))
     return (
         is_transient(response)
         or response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _TRANSIENT_CLIENT_STATUSES
@@ -93,7 +96,13 @@ def _aws(error: Exception) -> bool | None:
     )
 
 
-_AWS_OUTAGES = ("DatabaseResuming", "ExpiredToken", "RequestExpired", "RequestTimeout")
+_AWS_OUTAGES = (
+    *("DatabaseResuming", "ExpiredToken", "RequestExpired", "RequestTimeout"),
+    *("ModelNotReady", "ModelStreamError"),  # SageMaker
+    # The Redshift Data API. It reports an invalid statement through DescribeStatement.
+    *("ActiveSessionsExceeded", "ActiveStatementsExceeded", "ActiveWaitingRequestsExceeded"),
+    *("BatchExecuteStatement", "DatabaseConnection", "ExecuteStatement", "QueryTimeout"),
+)
 
 _MYSQL_OUTAGES = {
     *(2002, 2003, 2005, 2006, 2012, 2013, 2026, 2055),  # The client cannot reach the server.
@@ -151,6 +160,80 @@ def _redis(error: Exception) -> bool | None:
     # Inside a pipeline, the client puts a description of the command before the server's reply.
     reply = re.search("(^|caused error: )(BUSY|MISCONF|NOREPLICAS) ", str(error))
     return bool(reply or classes & _class_names(error)) or None
+
+
+_CLICKHOUSE_OUTAGES = {
+    *(201, 202, 203, 252, 364, 439, 745),  # Too many queries or parts.
+    *(173, 241, 243),  # No memory or disk space.
+    *(198, 209, 210, 279, 297, 499, 519),  # The server, a shard or its storage is unreachable.
+    *(81, 192, 193, 194, 516),  # The login is rejected.
+    *(159, 236, 373, 394, 473),  # Timeouts, cancellations and lock conflicts.
+    *(164, 242),  # Read-only.
+    *(225, 244, 254, 265, 285, 286, 289, 319, 999),  # Keeper or the replicas are unavailable.
+}
+
+
+def _clickhouse(error: Exception) -> bool | None:
+    if not _is_from(error, "clickhouse_connect", "clickhouse_driver"):
+        return None
+    text, code = str(error), _attribute(error, "code")
+    if code is None and (found := re.search(r"\b[Cc]ode:? (\d+)", text)):
+        code = int(found[1])  # Earlier versions of clickhouse-connect have only the message.
+    if code is None:  # A proxy responded in place of the server.
+        found = re.search(r"(?:HTTP status|response code) (\d+)", text)
+        return _http_status(int(found[1])) if found else None
+    # "Too many partitions" shares its code with "Too many parts", but a smaller insert succeeds.
+    return code in _CLICKHOUSE_OUTAGES and "Too many partitions" not in text
+
+
+_GRPC_OUTAGES = {
+    *("ABORTED", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED"),
+    "UNAVAILABLE",
+}
+
+
+def _grpc(error: Any) -> bool | None:
+    if "RpcError" not in _class_names(error) or not _is_from(error, "grpc"):
+        return None
+    # The library uses two of these codes for a message that is too large or cannot be encoded.
+    is_invalid = re.search("larger than max|Exception (de)?serializing", error.details() or "")
+    return error.code().name in _GRPC_OUTAGES and not is_invalid
+
+
+_KAFKA_OUTAGES = {
+    *(3, 5, 6, 8, 9, 13, 41, 56, 72, 74, 75),  # A broker or a partition's leader is unavailable.
+    *(14, 15, 16, 51),  # The transaction coordinator is unavailable or busy.
+    *(7, 19, 20, 89),  # Timeouts, too few replicas, and throttling.
+    58,  # The login is rejected.
+    # librdkafka's own codes for lost connections, rejected logins, timeouts and a full queue.
+    *(-195, -193, -187, -183, -181, -169, -192, -185, -166, -184),
+}
+_KAFKA_CLASSES = {"AuthenticationFailedError", "KafkaTimeoutError", "KafkaUnavailableError"}
+
+
+def _kafka(error: Exception) -> bool | None:
+    names = _class_names(error)
+    if "KafkaException" in names and _is_from(error, "cimpl", "confluent_kafka"):
+        code = error.args[0].code()
+    elif "KafkaError" in names and _is_from(error, "kafka", "aiokafka"):
+        if _attribute(error, "retriable") or names & _KAFKA_CLASSES:
+            return True
+        code = _attribute(error, "errno") or 0
+    else:  # confluent-kafka raises a built-in class when its queue is full.
+        return (isinstance(error, BufferError) and "Queue full" in str(error)) or None
+    # Another error of the client itself can wrap an outage, such as that of a schema registry.
+    return code in _KAFKA_OUTAGES or (False if code > 0 else None)
+
+
+def _smtp(error: Any) -> bool | None:
+    if not _is_from(error, "smtplib"):
+        return None
+    names = _class_names(error)
+    if names & {"SMTPAuthenticationError", "SMTPConnectError", "SMTPHeloError"}:
+        return True
+    if "SMTPRecipientsRefused" in names:
+        return any(400 <= code < 500 for code, _ in error.recipients.values())
+    return 400 <= error.smtp_code < 500 if "SMTPResponseException" in names else None
 
 
 _TRANSIENT_CLIENT_STATUSES = (408, 425, 429)
@@ -224,6 +307,12 @@ def _connection(error: Exception) -> bool | None:
     if isinstance(error, OSError) and error.errno in _SYSTEM_OUTAGES:
         return True
     return bool(_CONNECTION_CLASSES & _class_names(error)) or None
+
+
+_RULES = (
+    *(_aws, _mysql, _sqlstate, _sqlite, _redis, _clickhouse, _grpc, _kafka, _smtp, _search),
+    *(_http, _connection),  # These apply to any library, so they come last.
+)
 
 
 def _class_names(error: Exception) -> set[str]:

@@ -1,0 +1,173 @@
+"""Tests with the third-party libraries that only ``make peers`` installs."""
+
+import asyncio
+import contextlib
+import http.server
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import aiokafka
+import clickhouse_connect
+import clickhouse_driver
+import confluent_kafka
+import grpc
+import kafka
+import pytest
+from clickhouse_driver.errors import ErrorCodes, ServerException
+from confluent_kafka.error import ValueSerializationError
+
+from tests.shardlane.test_outage import HOST, cases, no_proxy, raising, reserved, waits
+
+__all__ = ["no_proxy", "reserved"]
+
+# --- ClickHouse ---------------------------------------------------------------------------------
+
+CLICKHOUSE = [
+    (ErrorCodes.TOO_MANY_PARTS, "Too many parts (3000). Merges are processing slower", True),
+    (ErrorCodes.TOO_MANY_PARTS, "Too many partitions for single INSERT block", False),
+    (ErrorCodes.TOO_MANY_SIMULTANEOUS_QUERIES, "Too many simultaneous queries", True),
+    (ErrorCodes.MEMORY_LIMIT_EXCEEDED, "Memory limit (total) exceeded", True),
+    (ErrorCodes.TABLE_IS_READ_ONLY, "Table is in readonly mode", True),
+    (ErrorCodes.KEEPER_EXCEPTION, "Session expired", True),
+    (ErrorCodes.CANNOT_PARSE_TEXT, "Cannot parse string 'code: 252' as UInt8", False),
+    (ErrorCodes.TYPE_MISMATCH, "Type mismatch", False),
+]
+
+
+def clickhouse_waits(status, headers, body, change=lambda error: None):
+    class Server(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_response(status)
+            for name, value in (headers | {"Content-Length": len(body)}).items():
+                self.send_header(name, str(value))
+            self.end_headers()
+            self.wfile.write(body.encode())
+
+    def connect():
+        try:
+            clickhouse_connect.get_client(host=HOST, port=server.server_port)
+        except Exception as error:
+            change(error)
+            raise
+
+    with http.server.HTTPServer((HOST, 0), Server) as server:
+        threading.Thread(target=server.serve_forever, args=(0.005,)).start()
+        try:
+            return waits(connect, body)
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.parametrize(("code", "message", "outage"), CLICKHOUSE)
+def test_the_clickhouse_code_decides(code, message, outage):
+    reply = 500, {"X-ClickHouse-Exception-Code": code}, f"Code: {code}. DB::Exception: {message}"
+    assert clickhouse_waits(*reply) == outage
+    assert clickhouse_waits(*reply, change=lambda error: delattr(error, "code")) == outage
+    assert waits(raising(ServerException(message, code))) == outage
+
+
+@pytest.mark.parametrize(("status", "outage"), cases([502, 503], [413]))
+def test_the_status_of_a_proxy_for_clickhouse_decides(status, outage):
+    assert clickhouse_waits(status, {}, "from the proxy") == outage
+
+
+def test_an_unreachable_clickhouse_is_an_outage(reserved):
+    port = reserved.getsockname()[1]
+    assert waits(lambda: clickhouse_connect.get_client(host=HOST, port=port))
+    assert waits(lambda: clickhouse_driver.Client(HOST, port).execute("select 1"), "Code: 210")
+
+
+# --- gRPC ---------------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def grpc_address():
+    """A server that fails each call with the status that the request names."""
+    put = grpc.unary_unary_rpc_method_handler(
+        lambda name, call: call.abort(grpc.StatusCode[name.decode()], "from the stub")
+    )
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(threads, [grpc.method_handlers_generic_handler("Sink", {"Put": put})])
+        port = server.add_insecure_port(f"{HOST}:0")
+        server.start()
+        yield f"{HOST}:{port}"
+        server.stop(None).wait()
+
+
+def put(address, request, **options):
+    with grpc.insecure_channel(address) as channel:
+        channel.unary_unary("/Sink/Put", **options)(request)
+
+
+async def put_async(address, request):
+    async with grpc.aio.insecure_channel(address) as channel:
+        await channel.unary_unary("/Sink/Put")(request)
+
+
+@pytest.mark.parametrize(
+    ("name", "outage"),
+    cases(
+        [b"UNAVAILABLE", b"RESOURCE_EXHAUSTED", b"DEADLINE_EXCEEDED", b"ABORTED", b"INTERNAL"],
+        [b"INVALID_ARGUMENT", b"NOT_FOUND", b"FAILED_PRECONDITION", b"UNKNOWN"],
+    ),
+)
+def test_the_grpc_status_decides(grpc_address, name, outage):
+    assert waits(lambda: put(grpc_address, name), name.decode()) == outage
+    assert waits(lambda: asyncio.run(put_async(grpc_address, name)), name.decode()) == outage
+
+
+def test_a_message_that_grpc_cannot_send_is_a_bad_record(grpc_address):
+    assert not waits(lambda: put(grpc_address, bytes(5_000_000)), "RESOURCE_EXHAUSTED")
+    assert not waits(lambda: put(grpc_address, "x", request_serializer=int), "INTERNAL")
+
+
+# --- Kafka --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("errors", [kafka.errors, aiokafka.errors])
+@pytest.mark.parametrize(
+    ("name", "outage"),
+    cases(
+        ["KafkaTimeoutError", "KafkaConnectionError", "NotEnoughReplicasError"],
+        ["MessageSizeTooLargeError", "InvalidTopicError", "InvalidTimestampError"],
+    ),
+)
+def test_the_kafka_class_decides(errors, name, outage):
+    assert waits(raising(getattr(errors, name)())) == outage
+
+
+@pytest.mark.parametrize(
+    ("name", "outage"),
+    cases(
+        ["_ALL_BROKERS_DOWN", "_TRANSPORT", "NOT_ENOUGH_REPLICAS", "THROTTLING_QUOTA_EXCEEDED"],
+        ["MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "_INVALID_ARG"],
+    ),
+)
+def test_the_librdkafka_code_decides(name, outage):
+    error = confluent_kafka.KafkaError(getattr(confluent_kafka.KafkaError, name))
+    assert waits(raising(confluent_kafka.KafkaException(error))) == outage
+
+
+def test_a_serializer_fails_with_an_outage_only_if_its_cause_is_one():
+    assert waits(raising(ValueSerializationError("registry"), ConnectionError()))
+    assert not waits(raising(ValueSerializationError("field"), KeyError()))
+
+
+def test_unreachable_brokers_are_an_outage(reserved):
+    address = f"{HOST}:{reserved.getsockname()[1]}"
+
+    async def start():
+        async with contextlib.AsyncExitStack() as stack:
+            producer = aiokafka.AIOKafkaProducer(bootstrap_servers=address)
+            stack.push_async_callback(producer.stop)
+            await producer.start()
+
+    assert waits(lambda: asyncio.run(start()), "KafkaConnectionError")
+    settings = {"message.timeout.ms": 50, "queue.buffering.max.messages": 1, "log_level": 0}
+    producer, errors = confluent_kafka.Producer({"bootstrap.servers": address} | settings), []
+    assert not waits(lambda: producer.produce("orders", bytes(2_000_000)), "MSG_SIZE_TOO_LARGE")
+    producer.produce("orders", b"1", on_delivery=lambda error, _: errors.append(error))
+    assert waits(lambda: producer.produce("orders", b"2"), "Queue full")
+    producer.flush()
+    assert waits(raising(confluent_kafka.KafkaException(*errors)), "_MSG_TIMED_OUT")
