@@ -10,11 +10,13 @@ import shutil
 import subprocess
 import sys
 import zlib
+from decimal import Decimal
 from random import Random
 from typing import Any
 
 import pytest
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
+from boto3.dynamodb.types import TypeSerializer
 
 from shardlane import PARTITION_KEY_HEADER, BadRecord, Record
 from tests.support.entries import CONSUMER_ARN, SHARD, entry, sequence
@@ -259,3 +261,11 @@ def test_a_misspelled_attribute_fails_mypy(tmp_path):
     )
     assert '"Record" has no attribute "partiton_key"' in result.stdout
     assert "Found 1 error" in result.stdout
+
+
+def test_json_can_parse_fractions_as_decimals():
+    order = plain(data=b'{"price": 19.90, "count": 2}').json(parse_float=Decimal)
+    assert TypeSerializer().serialize(order)["M"] == {"price": {"N": "19.90"}, "count": {"N": "2"}}
+    for data in (b"{", b"1e99999999999999999999"):
+        with pytest.raises(BadRecord):
+            plain(data=data).json(parse_float=Decimal)

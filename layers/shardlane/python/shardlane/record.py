@@ -304,25 +304,30 @@ class Record(Mapping[str, Any]):
         except UnicodeDecodeError as error:
             raise _unreadable(self.data, error) from None
 
-    def json(self) -> Any:
+    def json(self, parse_float: Callable[[str], Any] | None = None) -> Any:
         """Parse the payload as ``json.loads`` does, including UTF-16, a BOM and ``NaN``.
+
+        Args:
+            parse_float: Converts the text of each number with a fraction or an exponent. Pass
+                ``decimal.Decimal`` to write the result to DynamoDB.
 
         Raises:
             BadRecord: The payload is not JSON, is compressed, or is nested too deeply.
         """
         data = self.data
+        if parse_float is None:
+            try:
+                # scan_once skips encoding detection and the search for surrounding whitespace,
+                # which together cost more than parsing a small document.
+                text = data.decode()
+                value, end = _decode_document(text, 0)
+                if end == len(text):
+                    return value
+            except (StopIteration, ValueError, RecursionError):
+                pass
         try:
-            # scan_once skips encoding detection and the search for surrounding whitespace, which
-            # together cost more than parsing a small document.
-            text = data.decode()
-            value, end = _decode_document(text, 0)
-            if end == len(text):
-                return value
-        except (StopIteration, ValueError, RecursionError):
-            pass
-        try:
-            return json.loads(data)
-        except (ValueError, RecursionError) as error:
+            return json.loads(data, parse_float=parse_float)
+        except (ValueError, RecursionError, ArithmeticError) as error:
             raise _unreadable(data, error) from None
 
     def gunzip(self, most_bytes: int = MAX_GUNZIPPED_BYTES) -> bytes:
@@ -536,6 +541,8 @@ def _unreadable(data: bytes, error: Exception) -> BadRecord:
         return BadRecord("data is compressed with gzip or zlib; read it with record.gunzip()")
     if isinstance(error, RecursionError):
         return BadRecord("data is nested too deeply to parse as JSON")
+    if isinstance(error, ArithmeticError):
+        return BadRecord("data has a number that parse_float cannot represent")
     if isinstance(error, UnicodeDecodeError):
         encoding = error.encoding.upper()
         return BadRecord(f"data is not {encoding} text: {error.reason} at byte {error.start}")
