@@ -2,7 +2,8 @@
 
 Later records of the same keys have already been processed, so each resent entry is marked
 ``{"shardlane": {"unordered": true}}``. Within a message, a key keeps its order: after a failure,
-no later record of that key is sent. A message is deleted only when all its records succeeded.
+no later record of that key is sent. A message is deleted only when the function has
+accepted all its records. Its response does not say whether it handled, parked or dropped them.
 """
 
 from __future__ import annotations
@@ -27,6 +28,10 @@ from shardlane_cli.common.records import StreamReader
 from shardlane_cli.common.terminal import agreed, counted, wrapped
 from shardlane_cli.redrive.journal import Journal
 
+_ACCEPTED = (
+    "The function may have parked or dropped records that it accepted. "
+    "Check `shardlane parked` and its log."
+)
 MOST_RECORDS = 100_000
 """Between a batch's first and last number; a batch has 10,000, and filters leave gaps."""
 LONGEST_LAMBDA_S = 5_400
@@ -225,6 +230,7 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
             letter.delete()
         print(wrapped(f"{letter.id}  {'deleted' if done else 'kept'}, {report}"), flush=True)
         left += not done
+    print(wrapped(_ACCEPTED))
     return 1 if left else 0
 
 
@@ -260,7 +266,7 @@ def _plain(function: str) -> str:
 
 
 def _failure(clients: Clients, function: str, entry: RawRecord) -> str:
-    """Why the function did not handle the record: what Lambda would take its answer for, given
+    """Why the function did not accept the record: what Lambda would take its answer for, given
     ``ReportBatchItemFailures``. Empty if it did."""
     try:
         with explained():
@@ -280,7 +286,7 @@ def resend(
     """Sends the entries one by one; ``send`` returns why one failed, or nothing. ``journal`` keeps
     what is done for the next run. Returns whether all are done, and a report."""
     journal = journal or Journal()
-    handled = before = held_back = 0
+    accepted = before = held_back = 0
     reasons: list[str] = []
     stopped: set[str] = set()
     for entry in entries:
@@ -293,9 +299,9 @@ def resend(
             reasons.append(f"{number}: {reason}")
             stopped.update([key] if key is not None else [])
         else:
-            handled += 1
+            accepted += 1
             journal.add(message_id, number)
-    report = [f"{handled} handled (unordered)"]
+    report = [f"{accepted} accepted by the function (unordered)"]
     report += [f"{before} already done"] if before else []
     report += [f"{len(reasons)} failed"] if reasons else []
     report += [f"{held_back} not sent because their key failed"] if held_back else []

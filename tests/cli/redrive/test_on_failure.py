@@ -137,7 +137,7 @@ NUMBERS = [each["kinesis"]["sequenceNumber"] for each in BATCH]
 
 def test_all_handled_is_done_and_every_entry_is_labelled() -> None:
     function = Function()
-    assert resend("m", BATCH, function) == (True, "4 handled (unordered)")
+    assert resend("m", BATCH, function) == (True, "4 accepted by the function (unordered)")
     assert function.numbers == NUMBERS
     assert all(each["shardlane"]["unordered"] for each in function.sent)
 
@@ -154,7 +154,7 @@ def test_behind_a_failure_no_record_of_its_key_is_sent_and_the_message_stays() -
     assert function.numbers == [NUMBERS[0], NUMBERS[1], NUMBERS[3]]
     assert not done
     assert report == (
-        "2 handled (unordered), 1 failed, 1 not sent because their key failed: "
+        "2 accepted by the function (unordered), 1 failed, 1 not sent because their key failed: "
         + f"{NUMBERS[0]}: bad"
     )
 
@@ -164,7 +164,9 @@ def test_records_without_a_key_are_not_held_back_by_each_other() -> None:
     for each in batch:
         del each["kinesis"]["partitionKey"]
     function = Function(NUMBERS[0])
-    assert resend("m", batch, function)[1].startswith("1 handled (unordered), 1 failed")
+    assert resend("m", batch, function)[1].startswith(
+        "1 accepted by the function (unordered), 1 failed"
+    )
 
 
 def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
@@ -175,7 +177,7 @@ def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
     corrected = Function()
     assert resend("m", BATCH, corrected, Journal(path)) == (
         True,
-        "2 handled (unordered), 2 already done",
+        "2 accepted by the function (unordered), 2 already done",
     )
     assert corrected.numbers == [NUMBERS[0], NUMBERS[2]]
     other = Function()
