@@ -14,6 +14,7 @@ from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, ParkingLot, P
 from shardlane.parking.stores import MemoryParkingStore
 from tests.support.entries import Context
 from tests.support.parking_function import event_from
+from tests.support.stepped_clock import SteppedClock
 
 NO_WAIT = Backoff(0, 1, 0)
 POLICIES = {
@@ -115,11 +116,23 @@ def test_a_batch_is_freed_in_lambda(monkeypatch, tmp_path):
 
 
 def test_a_batch_is_freed_after_a_call_was_interrupted():
-    assert surviving_events(lambda record: record.json() or time.sleep(60), left_ms=200) == 0
+    clock = SteppedClock()
+
+    def hang(record):
+        if not record.json():
+            clock.now_s += 0.16
+            time.sleep(60)
+
+    assert surviving_events(hang, left_ms=200, clock=clock) == 0
 
 
 def test_a_batch_is_freed_after_a_call_was_cancelled():
-    async def hang(record):
-        await asyncio.sleep(0 if record.json() else 60)
+    clock = SteppedClock()
 
-    assert surviving_events(hang, left_ms=200, workers=4) == 0
+    async def hang(record):
+        await asyncio.sleep(0)
+        if not record.json():
+            clock.now_s += 0.16
+            await asyncio.sleep(60)
+
+    assert surviving_events(hang, left_ms=200, clock=clock, workers=4) == 0
