@@ -74,6 +74,13 @@ def pytest_collection_finish() -> None:
         moto_tables.install()
 
 
+@pytest.fixture(autouse=True)
+def _new_execution_environment() -> None:
+    """A test's processor must not look like a replacement for that of an earlier test."""
+    if advice := sys.modules.get("shardlane.batch.advice"):
+        advice._environment = advice._Environment()
+
+
 @pytest.fixture(scope="session")
 def assembly(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The app as it is deployed, except that the dependencies layer is not filled: that needs the

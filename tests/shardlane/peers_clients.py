@@ -12,11 +12,14 @@ import clickhouse_driver
 import confluent_kafka
 import grpc
 import kafka
+import loguru
 import pytest
 from clickhouse_driver.errors import ErrorCodes, ServerException
 from confluent_kafka.error import ValueSerializationError
 
 from tests.shardlane.test_outage import HOST, cases, no_proxy, raising, reserved, waits
+from tests.support.entries import event_of
+from tests.support.parking_function import Deployment
 
 __all__ = ["no_proxy", "reserved"]
 
@@ -171,3 +174,17 @@ def test_unreachable_brokers_are_an_outage(reserved):
     assert waits(lambda: producer.produce("orders", b"2"), "Queue full")
     producer.flush()
     assert waits(raising(confluent_kafka.KafkaException(*errors)), "_MSG_TIMED_OUT")
+
+
+# --- Loguru -------------------------------------------------------------------------------------
+
+
+def test_loguru_receives_the_finished_text_and_the_fields():
+    entries = []
+    sink = loguru.logger.add(lambda message: entries.append(message.record))
+    Deployment(logger=loguru.logger).function(lambda record: {}["{id} {{"])(event_of("a"))
+    loguru.logger.remove(sink)
+    (entry,) = entries
+    assert entry["message"].startswith("1 of 1 records failed, 1 parked")
+    assert "KeyError: '{id} {{'" in entry["message"]
+    assert entry["extra"]["shardlane"]["parked"] == 1

@@ -65,6 +65,15 @@ async def test_park_blocks_one_key_and_redrives_it_in_order(consumer, bulk_size)
     assert (sink.committed, consumer.parked) == ([1, 2, 4], {})
 
 
+async def test_parking_behind_a_key_is_logged_without_a_flood(consumer, caplog):
+    consumer.put("a")
+    await consumer.run(Sink({0: ValueError}), on_failure=on_failure(consumer))
+    consumer.put_each("a" * 20)
+    caplog.clear()
+    await consumer.run(Sink({0: ValueError}), on_failure=on_failure(consumer))
+    assert sum("without a handler call" in each for each in caplog.messages) == 1
+
+
 @pytest.mark.parametrize("policy", ["drop", "park"])
 async def test_only_a_record_that_failed_alone_is_blamed(consumer, policy):
     consumer.put_each(range(100))

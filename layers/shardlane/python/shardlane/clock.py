@@ -1,6 +1,7 @@
 """Time: the only place in the package that reads a clock or sleeps; an invocation's deadline."""
 
 import math
+import os
 import time
 from typing import Any, NamedTuple, Protocol
 
@@ -72,11 +73,20 @@ class Deadline(NamedTuple):
     """The timeout."""
 
 
+def has_runtime_api() -> bool:
+    """Return whether this process runs in Lambda."""
+    return "AWS_LAMBDA_RUNTIME_API" in os.environ
+
+
 def remaining_ms(context: Any) -> float | None:
     """The time that Lambda's ``context`` says is left; None without a context, or with one that
-    does not tell, as tests of handlers pass: an empty class, or a mock."""
+    does not tell, as tests of handlers pass: an empty class, a mock or Powertools' class."""
     tell = getattr(context, "get_remaining_time_in_millis", None)
     left_ms = None if tell is None else tell()
+    if left_ms == 0 and not has_runtime_api():
+        # Powertools' LambdaContext is meant for type hints, and always returns 0.
+        module = str(getattr(tell, "__module__", ""))
+        return None if module.startswith("aws_lambda_powertools.utilities.typing") else left_ms
     return left_ms if isinstance(left_ms, int | float) else None
 
 

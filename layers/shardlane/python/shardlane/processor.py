@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 from collections.abc import Callable, Iterable
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor, EventType
 
 from shardlane.batch.advice import DEFAULT_WORKERS, Advice
+from shardlane.batch.calls.awaitables import MaybeAsync
 from shardlane.batch.calls.executors import MAX_WORKERS
 from shardlane.batch.entrypoint import Entrypoint, FunctionCall
 from shardlane.batch.events.records import asks_for_redrive
@@ -23,11 +23,12 @@ from shardlane.batch.scheduling.bulk import MAX_BULK_SIZE
 from shardlane.clock import Clock, SystemClock
 from shardlane.environment import policies_of
 from shardlane.errors import BadEvent, ShardlaneError
-from shardlane.handling.calls import Handler, awaiting_wrapped
+from shardlane.handling.calls import Handler, awaiting_wrapped, is_async
 from shardlane.handling.rules import check_key_function
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import OnFailure
 from shardlane.record import RawRecord, Record, powertools_classes
+from shardlane.support.loggers import adapted
 from shardlane.support.validation import check_integer, check_number, env_flag, invalid
 from shardlane.telemetry import BatchMetrics, log_outcome
 
@@ -74,7 +75,8 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             ``LATENCY_METRIC``.
         log_keys: Include partition keys in the failure log.
         error_messages: Set to False to omit exception messages from logs and parked records.
-        logger: A standard or Powertools logger. The default is the ``shardlane`` logger.
+        logger: Any object with ``info`` and ``warning`` methods, such as a standard, Powertools or
+            Loguru logger. The default is the ``shardlane`` logger.
         clock: Replaces the system clock in tests.
         draw: Replaces ``random.random`` in tests.
 
@@ -134,7 +136,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         check_key_function(key)
         if latency_metric is None:
             latency_metric = env_flag(os.environ, "LATENCY_METRIC")
-        self._failure_logger = logger if logger is not None else logging.getLogger("shardlane")
+        self._failure_logger: FailureLogger = adapted(logger)
         self._runner = Runner(
             workers=check_integer("workers", workers, 1, MAX_WORKERS),
             margin_ms=None if margin_ms is None else check_number("margin_ms", margin_ms),
@@ -226,9 +228,14 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         return invocation.results
 
     def async_process(self) -> list[tuple[Any, ...]]:
-        """The same as ``process``, which accepts async handlers too."""
-        self.handler = awaiting_wrapped(self.handler)
-        return self.process()
+        """The same as ``process``, but also awaits what a synchronous callable returns."""
+        handler = awaiting_wrapped(self.handler)
+        if not (is_async(handler) or isinstance(handler, MaybeAsync)):
+            handler = MaybeAsync(handler)
+        self.handler = handler
+        results = self.process()
+        self._advice.check_handler(handler)  # Its calls may have shown that it is async.
+        return results
 
     def response(self) -> PartialItemFailureResponse:
         """Return the partial batch response for the batch that this thread processed last."""
@@ -277,11 +284,13 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         if source is not None:
             source.add_batch(batch.records.keys, batch.settlement.parked_keys)
         first = outcome.first_unsettled
-        failures = [] if first is None else [{"itemIdentifier": first}]
+        failures = [] if first is None else [{"itemIdentifier": batch.records.identifier(first)}]
         invocation.batch_response = {"batchItemFailures": failures}
         warns = self._advice.warns_of_time(batch, outcome)
         log_outcome(self._failure_logger, outcome, log_keys=self._log_keys, warns_of_time=warns)
         self._advice.check_errors(batch)
+        self._advice.check_parked(batch, outcome)
+        self._advice.check_reuse(handler)
         if self.metrics is not None and outcome.received:
             self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
             if batch.measures_latency:

@@ -281,6 +281,11 @@ class Record(Mapping[str, Any]):
         object.__setattr__(self, "value", value)
         return self
 
+    def with_entry(self, entry: RawRecord) -> Self:
+        """Replace the event entry in place, keeping ``sequence_number``, and return this record."""
+        _set_event(self, entry)
+        return self
+
     def with_order_key(self, order_key: str) -> Self:
         """Set ``order_key`` in place and return this record."""
         object.__setattr__(self, "_order_key", order_key)

@@ -6,8 +6,10 @@ import os
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from shardlane.batch.calls.awaitables import MaybeAsync
+from shardlane.batch.runner import name_of
 from shardlane.batch.state import Batch
-from shardlane.clock import elapsed_s
+from shardlane.clock import elapsed_s, has_runtime_api
 from shardlane.handling.calls import Handler, is_async
 from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
 from shardlane.outcome import BatchOutcome
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
 
 TIME_WARNING_INTERVAL_S = 60.0
 """A consumer that is catching up can end every batch early, which is a warning only this often."""
+PARKED_WARNING_INTERVAL_S = 60.0
 
 _IGNORED_POLICY = (
     "FAILURE_POLICY is %r, but the processor has no on_failure argument, so a record that keeps "
@@ -27,6 +30,27 @@ _ONE_WORKER = (
     "The handler is async, but workers is not set, so only one call runs at a time. Set workers "
     "to the number of concurrent calls, or pass workers=1 to keep this behavior without a warning."
 )
+_PARKED_BEHIND = (
+    "%d of %d records were parked without a handler call, because their keys are already parked. "
+    "Run `shardlane parked` to see why. This is logged at most once a minute."
+)
+_NEW_PROCESSOR = (
+    "A new KeyedBatchProcessor was created for a handler that already had one. It does not know "
+    "about earlier failures, so it parks or drops more records during an outage. Create the "
+    "processor once, outside the function."
+)
+
+
+class _Environment:
+    """What outlives the processors of a Lambda execution environment."""
+
+    def __init__(self) -> None:
+        self.handlers: set[str] = set()
+        """The names of the handlers that have received a batch."""
+        self.has_warned = False
+
+
+_environment = _Environment()
 
 
 class _Default(int):
@@ -42,14 +66,18 @@ class Advice:
     def __init__(self, logger: FailureLogger, workers: int, on_failure: OnFailure | None) -> None:
         self._logger = logger
         self._warns_of_one_worker = workers is DEFAULT_WORKERS
-        self._time_warning_s = -inf
+        self._time_warning_s = self._parked_warning_s = -inf
+        self._earlier_handlers = frozenset(_environment.handlers)
+        self._is_in_lambda = has_runtime_api()
         self._has_named_is_outage = False
         if on_failure is None and (name := os.environ.get("FAILURE_POLICY")) in ("park", "drop"):
             logger.warning(_IGNORED_POLICY, name)
 
     def check_handler(self, handler: Handler) -> None:
         """Powertools runs all calls of an async handler at once, which its users may expect."""
-        if self._warns_of_one_worker and is_async(handler):
+        if self._warns_of_one_worker and (
+            handler.has_returned_awaitable if isinstance(handler, MaybeAsync) else is_async(handler)
+        ):
             self._warns_of_one_worker = False
             self._logger.warning(_ONE_WORKER)
 
@@ -58,6 +86,23 @@ class Advice:
         if (name := batch.settlement.unrecognized_class) and not self._has_named_is_outage:
             self._has_named_is_outage = True
             self._logger.warning(IS_OUTAGE_ADVICE % name)
+
+    def check_parked(self, batch: Batch, outcome: BatchOutcome) -> None:
+        """Without a failure, nothing else shows that records did not reach the handler."""
+        if not outcome.parked or outcome.failed:
+            return
+        if (now_s := elapsed_s(batch.clock)) >= self._parked_warning_s + PARKED_WARNING_INTERVAL_S:
+            self._parked_warning_s = now_s
+            counts = {"parked": outcome.parked, "received": outcome.received}
+            self._logger.warning(_PARKED_BEHIND, *counts.values(), extra={"shardlane": counts})
+
+    def check_reuse(self, handler: Handler) -> None:
+        """A processor that is created on first use and then kept causes no warning."""
+        if self._is_in_lambda and not _environment.has_warned:
+            _environment.handlers.add(name := name_of(handler))
+            if name in self._earlier_handlers:
+                _environment.has_warned = True
+                self._logger.warning(_NEW_PROCESSOR)
 
     def warns_of_time(self, batch: Batch, outcome: BatchOutcome) -> bool:
         """Return whether to log an early ending as a warning. Lambda counts it as a failed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
@@ -10,13 +9,10 @@ from shardlane.batch.calls.executors import KeptLoop
 from shardlane.batch.deadline.overrun import CreateWatch
 from shardlane.batch.deadline.watchdog import Watch
 from shardlane.batch.recovery.note_stores import FileNotes, NoteStore
+from shardlane.clock import has_runtime_api
 
 if TYPE_CHECKING:
     from shardlane.parking.redrive.requests import Overlap
-
-
-def _has_runtime_api() -> bool:
-    return "AWS_LAMBDA_RUNTIME_API" in os.environ
 
 
 class Host:
@@ -31,7 +27,7 @@ class Host:
         watch: CreateWatch = Watch,
         notes: NoteStore | None = None,
         overlap: Overlap | None = None,
-        has_runtime: Callable[[], bool] = _has_runtime_api,
+        has_runtime: Callable[[], bool] = has_runtime_api,
     ) -> None:
         self.run_async = run_async or KeptLoop().run
         self.watch = watch

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any
 
+from shardlane.batch.calls.awaitables import MaybeAsync
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.calls.executors import run_on_loop, run_on_threads, run_sequentially
 from shardlane.batch.calls.failures import Failures
@@ -29,7 +30,7 @@ from shardlane.batch.recovery.resume import Recovery
 from shardlane.batch.scheduling.bulk import BulkCalls
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
-from shardlane.errors import SettingsError
+from shardlane.errors import BadEvent, SettingsError
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
 from shardlane.handling.credit import Credit
 from shardlane.handling.rules import OVERTAKEN_WARNING, DropLimit
@@ -108,7 +109,7 @@ class Runner:
     ) -> Batch:
         """Process records from the stream."""
         overrun = self.overrun(context)
-        records = EventRecords(entries, is_indivisible=self.needs_whole_batch)
+        records = self._records(entries)
         is_first = self.needs_whole_batch or overrun.is_first(records.sequence_numbers)
         budget = self.budget(handler, overrun, is_first=is_first)
         lot = self.open_lot(budget.deadline) if records.keys else None
@@ -120,7 +121,7 @@ class Runner:
         if keys.lookup_error is not None:
             batch = Batch(records, settlement, budget, keys=keys)
         else:
-            owner = _owner_of(_name_of(handler), records, budget.invocation)
+            owner = _owner_of(name_of(handler), records, budget.invocation)
             recovery = self._recovery(owner, records, settlement, budget)
             succeeded_ms = self._succeeded_ms.get(owner, -inf)
             plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
@@ -142,6 +143,18 @@ class Runner:
         if (unsettled := batch.unsettled()) and source and source.is_from_stream:
             budget.shared.leave(records, unsettled)
         return batch
+
+    def _records(self, entries: Sequence[RawRecord]) -> EventRecords:
+        try:
+            return EventRecords(entries, is_indivisible=self.needs_whole_batch)
+        except BadEvent:
+            # Lambda and a parking table would keep the invented numbers beyond the test.
+            lot = self.policies.lot
+            if self.host.has_runtime() or (lot is not None and lot.open().blocking):
+                raise
+        from shardlane.batch.events.handwritten import HandwrittenRecords
+
+        return HandwrittenRecords(entries)
 
     def _settle(
         self,
@@ -175,7 +188,7 @@ class Runner:
         return overrun
 
     def budget(self, handler: Handler, overrun: Overrun, *, is_first: bool) -> Budget:
-        name, handlers = _name_of(handler), overrun.invocation.handlers
+        name, handlers = name_of(handler), overrun.invocation.handlers
         if (shared := handlers.get((self._credit, name))) is None:
             shared = HandlerState(DropLimit(self.policies, self._credit))
             handlers[self._credit, name] = shared
@@ -208,10 +221,15 @@ class Runner:
         try:
             if is_async(handler):
                 self.host.run_async(run_on_loop(dispatcher, call, workers))
-            elif self.workers > 1:
-                run_on_threads(dispatcher, call, workers)
+            elif isinstance(handler, MaybeAsync):
+                self._run_without_loop(
+                    dispatcher, partial(handler.call_without_loop, call), workers
+                )
+                if batch.needs_loop:
+                    run = handler.loop.run_until_complete if handler.loop else self.host.run_async
+                    run(run_on_loop(dispatcher, partial(handler.call_on_loop, call), workers))
             else:
-                run_sequentially(dispatcher, call)
+                self._run_without_loop(dispatcher, call, workers)
         except BaseException:
             batch.close()  # Tasks that remain on the loop must not start another record.
             raise
@@ -220,7 +238,15 @@ class Runner:
         if batch.has_overtaken:
             self.logger.warning(OVERTAKEN_WARNING)
 
+    def _run_without_loop(self, dispatcher: Dispatcher, call: Call, workers: int) -> None:
+        if self.workers > 1:
+            run_on_threads(dispatcher, call, workers)
+        else:
+            run_sequentially(dispatcher, call)
+
     def _call(self, handler: Handler, context: Any) -> Call:
+        if isinstance(handler, MaybeAsync):
+            handler = handler.handler
         if self.bulk_size:
             return bound_to(handler, context, "records")  # The dispatcher parses each record.
         call, parse = bound_to(handler, context), self._parse
@@ -250,8 +276,10 @@ def _owner_of(name: str, records: EventRecords, invocation: Invocation) -> tuple
     return name, number, str(records.entries[0].get("eventSourceARN"))
 
 
-def _name_of(handler: Handler) -> str:
+def name_of(handler: Handler) -> str:
     """Identify a handler across processes, even if the function creates it anew for each batch."""
     if isinstance(handler, partial):
-        return _name_of(handler.func)
+        return name_of(handler.func)
+    if isinstance(handler, MaybeAsync):
+        return name_of(handler.handler)
     return getattr(handler, "__qualname__", type(handler).__qualname__)

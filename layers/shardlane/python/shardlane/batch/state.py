@@ -14,6 +14,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from shardlane.batch.calls.awaitables import Resume
 from shardlane.batch.deadline.budget import Budget
 from shardlane.batch.events.order_keys import OrderKeys
 from shardlane.batch.events.records import EventRecords
@@ -93,6 +94,8 @@ class Batch:
         )
         self._running: dict[int, RunningCall] = {}
         self._interrupted: list[RunningCall] = []
+        self._suspended: dict[int, Resume] = {}
+        """The running calls that wait for the batch to move to an event loop."""
         self._fast_path: FastPath | None = None
         self._thread_id = threading.get_ident()
         self._latencies_ms: dict[int, float] = {}
@@ -157,7 +160,7 @@ class Batch:
     @property
     def is_finished(self) -> bool:
         """Whether nothing is running and nothing will start. Valid after ``take`` gave None."""
-        return self._is_closed or self._is_exhausted
+        return self._is_closed or self._is_exhausted or bool(self._suspended)
 
     def seconds_to_retry(self) -> float | None:
         """Return the time until the next retry, or None if no record is waiting for one."""
@@ -167,7 +170,7 @@ class Batch:
     def next_retry_s(self, *, if_blocking: bool = False) -> float | None:
         """Return when the next retry is due. ``if_blocking`` ignores one that others may pass."""
         with self._lock:
-            if if_blocking and self._continues_during_backoff:
+            if self._suspended or (if_blocking and self._continues_during_backoff):
                 return None
             return self._schedule.next_due_s()
 
@@ -235,7 +238,7 @@ class Batch:
             self._latencies_ms.setdefault(position, latency_ms)
 
     def _take(self) -> int | None:
-        if self._is_closed:
+        if self._is_closed or self._suspended:
             return None
         now_s, budget = self.clock.monotonic_s(), self.budget
         # The invocation's first call is made however late it is.
@@ -257,6 +260,22 @@ class Batch:
     def _seconds_to_retry(self) -> float | None:
         due_s = self._schedule.next_due_s()
         return None if due_s is None else max(0.0, due_s - self.clock.monotonic_s())
+
+    # --- moving to an event loop ----------------------------------------------------------------
+
+    def suspend_call(self, position: int, resume: Resume) -> None:
+        """Keep the call running, and make the batch look finished until ``resume_calls``."""
+        with self._lock:
+            self._suspended[position] = resume
+
+    @property
+    def needs_loop(self) -> bool:
+        return bool(self._suspended) and not self._is_closed
+
+    def resume_calls(self) -> dict[int, Resume]:
+        with self._lock:
+            suspended, self._suspended = self._suspended, {}
+            return suspended
 
     # --- records that are settled without a call ------------------------------------------------
 

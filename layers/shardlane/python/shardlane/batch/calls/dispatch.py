@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from shardlane.batch.calls.awaitables import NeedsLoop
 from shardlane.batch.calls.failures import Failures
 from shardlane.batch.parking.batch import cannot_park
 from shardlane.batch.state import Batch
@@ -116,6 +117,9 @@ class Dispatcher:
     def finish(self, position: int, error: Exception | None, result: Any = None) -> None:
         """Settle the records of a call, schedule a retry, or leave them unsettled."""
         batch = self.batch
+        if type(error) is NeedsLoop:
+            batch.suspend_call(position, error.resume)
+            return
         if (ended := batch.end_call(position, has_failed=error is not None)) is None:
             return
         group, ran_s = ended

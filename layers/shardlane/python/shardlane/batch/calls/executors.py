@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from shardlane.batch.calls.awaitables import Resume
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.deadline.timer import HandlerInterrupted, Timer
 from shardlane.batch.state import Batch, FastPath
@@ -42,10 +43,14 @@ def _attempt(dispatcher: Dispatcher, call: Call, position: int) -> tuple[Excepti
 
 
 async def _attempt_async(
-    dispatcher: Dispatcher, call: Call, position: int, coroutine: Any
+    dispatcher: Dispatcher, call: Call, position: int, coroutine: Any, resume: Resume | None
 ) -> tuple[Exception | None, Any]:
     try:
-        result = await call(dispatcher.argument(position, coroutine))
+        if resume is None:
+            result = await call(dispatcher.argument(position, coroutine))
+        else:
+            dispatcher.batch.enter_call(position, coroutine)
+            result = await resume()
         finished(result)
     except BaseException as error:
         return failure(error), None
@@ -152,7 +157,8 @@ def run_on_threads(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     threads.run(workers)
     if threads.crash is not None:
         raise threads.crash
-    dispatcher.finish_overrun()
+    if not dispatcher.batch.needs_loop:
+        dispatcher.finish_overrun()
 
 
 class _Threads:
@@ -164,7 +170,7 @@ class _Threads:
         self._call = call
         self._continue_trace = current_trace()
         self._over = threading.Event()
-        """Set when a thread ends, which means that the batch is finished or closed."""
+        """Set when a thread ends, because the batch is finished, closed or needs a loop."""
         self._threads: list[threading.Thread] = []
         self.crash: BaseException | None = None
 
@@ -173,16 +179,24 @@ class _Threads:
         first = batch.take()  # here, so that one record starts however late it is
         if first is None:
             return
+        moves_to_loop = False
         try:
             self._start_threads(min(workers, len(set(batch.records.keys))), first)
             while not self._over.is_set() and (left_s := overrun.wait_s()) != 0:
                 self._over.wait(left_s)
+            moves_to_loop = batch.needs_loop and self._join()
         finally:
-            # Whatever ended the wait, no thread may start a record of a batch that is over.
-            batch.close()
-            if not overrun.abandons_calls:
-                for thread in self._threads:
-                    thread.join()
+            if not moves_to_loop:
+                # Whatever ended the wait, no thread may start a record of a batch that is over.
+                batch.close()
+                if not overrun.abandons_calls:
+                    self._join()
+
+    def _join(self) -> bool:
+        """Wait for the threads as long as calls are waited for. Return whether all have ended."""
+        for thread in self._threads:
+            thread.join(self._batch.budget.overrun.wait_s())
+        return not any(thread.is_alive() for thread in self._threads)
 
     def _start_threads(self, count: int, first: int) -> None:
         """Raise ``RuntimeError`` if no thread can start. Fewer threads only take longer."""
@@ -223,12 +237,13 @@ class _Threads:
 async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     """Call up to ``workers`` async handlers at once."""
     batch, overrun = dispatcher.batch, dispatcher.batch.budget.overrun
-    first = batch.take()
-    if first is None:
+    resumed = batch.resume_calls()
+    firsts: list[int | None] = [*resumed] or [batch.take()]
+    if firsts[0] is None:
         return
-    tasks = _Tasks(dispatcher, call)
-    count = min(workers, len(set(batch.records.keys)))
-    working = [asyncio.create_task(tasks.work(None if each else first)) for each in range(count)]
+    tasks = _Tasks(dispatcher, call, resumed)
+    firsts += [None] * (min(workers, len(set(batch.records.keys))) - len(firsts))
+    working = [asyncio.create_task(tasks.work(first)) for first in firsts]
     done, late = await asyncio.wait(
         working,
         timeout=overrun.wait_s(),
@@ -253,9 +268,11 @@ async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
 class _Tasks:
     """The tasks that call a batch's async handlers."""
 
-    def __init__(self, dispatcher: Dispatcher, call: Call) -> None:
+    def __init__(self, dispatcher: Dispatcher, call: Call, resumed: dict[int, Resume]) -> None:
         self._dispatcher = dispatcher
         self._call = call
+        self._resumed = resumed
+        """The calls that have started before the batch moved to the loop."""
         self._changed = asyncio.Event()
         self.crash: BaseException | None = None
         """An interrupt: raised in a task it would tear down the loop, which outlives the batch."""
@@ -267,9 +284,11 @@ class _Tasks:
             if position is None:
                 position = await self._next()
             while position is not None:
-                if not batch.needs_store(position) or await self.aside(dispatcher.start, position):
+                resume = self._resumed.pop(position, None)
+                is_cleared = resume is not None or not batch.needs_store(position)
+                if is_cleared or await self.aside(dispatcher.start, position):
                     error, result = await _attempt_async(
-                        dispatcher, self._call, position, coroutine
+                        dispatcher, self._call, position, coroutine, resume
                     )
                     if error is None and not batch.counts_attempts:
                         dispatcher.finish(position, None, result)

@@ -78,7 +78,7 @@ def _records_of(processed: Processed) -> EventRecords:
 
 def _identity(entry: Any) -> tuple[str, str, str]:
     kinesis = entry["kinesis"]
-    return kinesis["sequenceNumber"], str(entry.get("eventID")), repr(kinesis.get("data"))
+    return kinesis.get("sequenceNumber"), str(entry.get("eventID")), repr(kinesis.get("data"))
 
 
 def _message(which: str, numbers: Sequence[str]) -> str:

@@ -124,6 +124,10 @@ class EventRecords:
             record = self.created[position] = Record.from_event(self.entries[position])
         return record
 
+    def identifier(self, sequence_number: str) -> Any:
+        """Return the ``itemIdentifier`` with which the response reports a record."""
+        return sequence_number
+
     def set_key(self, position: int, key: str) -> None:
         self.keys[position] = key
         self.record(position).with_order_key(key)
@@ -213,5 +217,6 @@ def _reject(index: int, entry: Any) -> NoReturn:
         raise BadEvent(f"Records[{index}] comes from {source!r}; only 'aws:kinesis' is supported")
     raise BadEvent(
         f"Records[{index}] has no kinesis.sequenceNumber of decimal digits; "
-        "expected an event from a Kinesis event source mapping"
+        "expected an event from a Kinesis event source mapping. A test outside Lambda can use "
+        "other sequence numbers within shardlane.testing.without_tables()"
     )

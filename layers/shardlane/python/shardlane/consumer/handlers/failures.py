@@ -125,6 +125,7 @@ class Failures:
         match objection:
             case Parked():
                 self._counters.parked += 1
+                self.log.warn("%s was parked behind its key, without a handler call", str(delivery))
                 self._channel.settle(delivery)
             case Postpone(wait_ms, ends_soon=True):
                 self._retry(delivery, wait_ms)

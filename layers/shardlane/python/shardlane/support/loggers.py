@@ -1,0 +1,40 @@
+"""Adapts the ``logger`` argument, which can come from any logging library."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+
+def adapted(logger: Any) -> Any:
+    """Return a logger that accepts the standard library's ``%`` arguments and ``extra``."""
+    if logger is None:
+        return logging.getLogger("shardlane")
+    return logger if isinstance(logger, logging.Logger) else _FormattingLogger(logger)
+
+
+class _FormattingLogger:
+    """Passes on the finished text, because libraries differ in how they format arguments."""
+
+    def __init__(self, logger: Any) -> None:
+        self._logger = logger
+
+    def info(self, msg: Any, /, *args: Any, extra: Any = None) -> None:
+        self._log("info", msg % args if args else msg, extra)
+
+    def warning(self, msg: Any, /, *args: Any, extra: Any = None) -> None:
+        self._log("warning", msg % args if args else msg, extra)
+
+    def _log(self, level: str, text: str, extra: Any) -> None:
+        logger = self._logger
+        if extra and type(logger).__module__.startswith("loguru"):
+            # With any argument, Loguru would take the braces in an error message for fields.
+            logger, extra = logger.bind(**extra), None
+        write = getattr(logger, level)
+        if extra:
+            try:
+                write(text, extra=extra)
+                return
+            except (TypeError, LookupError, ValueError):
+                pass  # It takes only a message, or forwards its arguments to Loguru.
+        write(text)
