@@ -16,6 +16,9 @@ UNTIL_PARKED = """until shardlane parked --function billing --json | grep '"reco
 done"""
 REPRODUCE = """shardlane parked --function billing --key bob --event > parked.json
 shardlane-lab invoke billing parked.json --assembly out/assembly 2>&1"""
+# A scheduled redrive could hold the key at the moment of a repair.
+WITH_DASHBOARD_AND_DAILY_REDRIVES = r"""from shardlane_cdk import ConsumerDashboard
+ConsumerDashboard(stack, "Dashboard", consumer=\1, redrive_every_min=1440))"""
 PLAIN_MAPPING = """from aws_cdk.aws_lambda_event_sources import KinesisEventSource
 start = aws_lambda.StartingPosition.TRIM_HORIZON
 function.add_event_source(KinesisEventSource(stream, starting_position=start))"""
@@ -35,6 +38,13 @@ def project(tmp_path):
     return tmp_path
 
 
+def replace_consumer(project, replacement):
+    app = project / "app.py"
+    text, count = re.subn(r"(?ms)^(KeyedConsumer\(.*?),?\s*\)$", replacement, app.read_text())
+    assert count == 1
+    app.write_text(text)
+
+
 def run_beside_the_app(project, *steps):
     start = (f"cd {shlex.quote(str(project))}", ". .venv/bin/activate", UP)
     return works("\n".join((*start, *steps)), QUICK_START)
@@ -42,6 +52,7 @@ def run_beside_the_app(project, *steps):
 
 @pytest.mark.slow("it synthesizes the quick start's app and runs it on a local stack")
 def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
+    replace_consumer(project, WITH_DASHBOARD_AND_DAILY_REDRIVES)
     replace, skip, redrive = (f"{line} --yes" for line in (REPAIRS + REDRIVE).splitlines())
     correct = """sed -i.bak 's/"990"/990/' order.json"""
 
@@ -50,7 +61,7 @@ def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
         *(SEND, UNTIL_PARKED, INSPECT, REPRODUCE, SAVE, correct, replace),
         *(SEND, UNTIL_PARKED, skip),
         *(SEND, UNTIL_PARKED, "cat fix.py >> function/billing.py", redrive),
-        "shardlane-lab dashboard --up --out dashboard.html",
+        "shardlane-lab dashboard --up --assembly out/assembly --out dashboard.html",
     )
 
     both, second = ["2 9.9", "3 8.0"], ["3 8.0"]
@@ -65,8 +76,7 @@ def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
 @pytest.mark.slow("it waits for the metrics of a local stack")
 def test_stuck_reports_the_same_order_under_a_plain_mapping(project):
     """This is the variation that stuck-shards.md describes."""
-    app = project / "app.py"
-    app.write_text(re.sub(r"(?m)^KeyedConsumer\(.*", PLAIN_MAPPING, app.read_text()))
+    replace_consumer(project, PLAIN_MAPPING)
 
     output = run_beside_the_app(
         project, SEND, "while shardlane stuck --stream orders; do sleep 5; done"
