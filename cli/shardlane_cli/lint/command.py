@@ -167,5 +167,6 @@ def _print(inspected: list[Inspected], findings: list[LintFinding]) -> None:
     total = counted(len(findings) - accepted, "finding")
     total += f" ({accepted} more acknowledged)" if accepted else ""
     mappings = counted(sum(len(each.readers) for each in inspected), "Kinesis mapping")
-    consumers = counted(sum(len(each.consumers) for each in inspected), "consumer")
-    print(f"{total} in {mappings}, {consumers}")
+    count = sum(len(each.consumers) for each in inspected)
+    consumers = f" and {counted(count, 'stream consumer')}" if count else ""
+    print(f"{total} in {mappings}{consumers}")

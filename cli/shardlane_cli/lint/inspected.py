@@ -81,6 +81,10 @@ class Reader(NamedTuple):
     """The size of the largest record that the stream accepts."""
     may_be_endless: bool = False
     """Whether its retry limits are unknown, but probably omitted."""
+    policy: Any = None
+    """The function's ``FAILURE_POLICY``."""
+    conditional_filters: tuple[Any, ...] = ()
+    """The filter patterns that apply only under a condition."""
 
 
 class _Found(NamedTuple):
@@ -99,9 +103,9 @@ class _Found(NamedTuple):
                 return UNKNOWN
         return None
 
-    def group(self, name: str) -> dict[str, Any]:
+    def group(self, *path: str) -> dict[str, Any]:
         """Returns a group of settings without evaluating them. SAM merges it with ``Globals``."""
-        groups = [section(each, name) for each in reversed(self._sections())]
+        groups = [section(each, *path) for each in reversed(self._sections())]
         return {name: value for each in groups for name, value in each.items()}
 
     def _sections(self) -> list[dict[str, Any]]:
@@ -199,7 +203,7 @@ def _add_mapping(
             return
         found.notes.append(f"{name}: the source is defined elsewhere; assumed to be Kinesis")
     function = _target(template, properties.get("FunctionName"), _FUNCTIONS)
-    _add_reader(found, template, name, source, settings, function)
+    _add_reader(found, template, name, source, properties, function)
 
 
 def _signs_of_another_service(services: Services, settings: dict[str, Any]) -> Iterator[str]:
@@ -223,7 +227,7 @@ def _add_sam_events(
         settings = template.evaluate(properties)
         if event.get("Type") == "Kinesis" and isinstance(settings, dict):
             owner = _Found(template, function)
-            _add_reader(found, template, where, properties.get("Stream"), settings, owner)
+            _add_reader(found, template, where, properties.get("Stream"), properties, owner)
         elif event.get("Type") == "Kinesis" or template.evaluate(event) is UNKNOWN:
             found.unreadable.append(where)
 
@@ -233,9 +237,10 @@ def _add_reader(
     template: Template,
     where: str,
     source: Any,
-    settings: dict[str, Any],
+    properties: dict[str, Any],
     function: _Found,
 ) -> None:
+    settings = template.evaluate(properties)
     if invalid := next(invalid_settings(settings), None):
         name, problem = invalid
         raise template.error(f"{name} of {where} {problem}", *where.split("."), name)
@@ -243,6 +248,8 @@ def _add_reader(
         found.notes.append(f"{where}: not checked, known only at deployment: {', '.join(unknown)}")
     stream, vpc = _target(template, source, (_STREAM,)), function.group("VpcConfig")
     level = function.group("LoggingConfig").get("ApplicationLogLevel")
+    policy = function.group("Environment", "Variables").get("FAILURE_POLICY")
+    patterns = _conditional_patterns(properties.get("FilterCriteria"))
     reader = Reader(
         where,
         *_source(*template.origin(source)),
@@ -253,8 +260,24 @@ def _add_reader(
         in_vpc="Fn::If" in vpc or vpc.get("SubnetIds") not in (None, [], {"Ref": "AWS::NoValue"}),
         size=function_size(*map(function.setting, _SIZE)) if function.resource else None,
         max_record_kib=integer(stream.setting("MaxRecordSizeInKiB")),
+        policy=function.template.evaluate(policy),
+        conditional_filters=tuple(map(template.evaluate, patterns)),
     )
     found.readers.append(reader)
+
+
+def _conditional_patterns(value: Any, *, is_conditional: bool = False) -> Iterator[Any]:
+    """Yields each ``Pattern`` in either branch of an ``Fn::If``."""
+    match value:
+        case {"Fn::If": [_, *branches]}:
+            yield from _conditional_patterns(branches, is_conditional=True)
+        case {"Filters": inner} | {"Pattern": inner}:
+            yield from _conditional_patterns(inner, is_conditional=is_conditional)
+        case list():
+            for each in value:
+                yield from _conditional_patterns(each, is_conditional=is_conditional)
+        case _ if is_conditional:
+            yield value
 
 
 def _source(template: Template, source: Any) -> tuple[str, bool]:
@@ -310,7 +333,7 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
     def configuration(function: str) -> Any:
         return read_optional(
             found.notes,
-            f"{function}: size, log level and VPC not checked",
+            f"{function}: size, policy, log level and VPC not checked",
             None,
             lambda: clients("lambda").get_function_configuration(FunctionName=function),
         )
@@ -330,6 +353,7 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
             in_vpc=bool(section(function, "VpcConfig").get("SubnetIds")),
             size=function_size(*(function.get(name, UNKNOWN) for name in _SIZE)),
             max_record_kib=summary.get("MaxRecordSizeInKiB"),
+            policy=section(function, "Environment", "Variables").get("FAILURE_POLICY"),
         )
         found.readers.append(reader)
     return found

@@ -11,16 +11,19 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from shardlane_cli.common.mappings import UNKNOWN
+from shardlane_cli.common.mappings import INFINITE, UNKNOWN
 from shardlane_cli.lint.inspected import Inspected, Reader
 from shardlane_cli.lint.template import section
 
 MAX_READS_PER_S = 5
 """Per shard, shared by all polling readers. A standard mapping polls at least once per second."""
 MIN_RETRIES = 2
+MIN_PARK_RETRIES = 250
+"""``KeyedConsumer`` warns below the same two limits."""
 MIN_TIMEOUT_TIMES_MEMORY = 30 * 128
 """In seconds times MB, because Lambda allocates CPU in proportion to memory."""
 MAX_RECORD_KIB = 4_500
@@ -47,6 +50,9 @@ class Rule(NamedTuple):
 
 WARNINGS = (
     "few-retries",
+    "policy-limits",
+    "unsupported-filter",
+    "data-filter",
     "small-function",
     "large-records",
     "vpc",
@@ -79,7 +85,8 @@ RULES = {
     ),
     "latest": Rule(
         "A mapping can take several minutes to start, and some stack updates replace it. Records "
-        "that arrive during that time are never read.",
+        "that arrive during that time are never read. An update or a pause can also skip the "
+        "records of a shard that has not yet delivered one.",
         "Use TRIM_HORIZON, or AT_TIMESTAMP with the time of the deployment.",
     ),
     "tumbling-window": Rule(
@@ -100,7 +107,28 @@ RULES = {
     "few-retries": Rule(
         "A timeout fails the whole batch, and KeyedBatchProcessor needs two timeouts to identify a "
         "record that hangs. Lambda can discard the batch before that, with its healthy records.",
-        f"Set MaximumRetryAttempts to at least {MIN_RETRIES}, and preferably 10 or more.",
+        "Set MaximumRetryAttempts to 10 or more, within which a shard advances after timeouts.",
+    ),
+    "policy-limits": Rule(
+        "With park, only an outage or a backlog reaches the mapping's limits, and Lambda then "
+        "discards healthy records. With stop and drop, both limits keep one record from blocking "
+        "its shard until later records expire.",
+        f"With park, set MaximumRetryAttempts to at least {MIN_PARK_RETRIES}, which last for an "
+        "outage of an hour, and MaximumRecordAgeInSeconds to -1. With stop or drop, limit both, "
+        "for example to 10 and 3600.",
+    ),
+    "unsupported-filter": Rule(
+        "Lambda supports Kinesis filters only on `data`, so a pattern on another field can discard "
+        "every record, and no alarm reports it.",
+        'Put the fields of the payload under `data`, as in {"data": {"type": ["order"]}}, or '
+        "filter in the handler.",
+    ),
+    "data-filter": Rule(
+        "A filter pattern on `data` discards every record that is not JSON, including compressed "
+        "records, malformed records and, without enhanced fan-out, KPL aggregates. They are not "
+        "parked, and no alarm reports them.",
+        "If your producers send only plain JSON, acknowledge this rule. Otherwise, filter in the "
+        "handler.",
     ),
     "small-function": Rule(
         "After a timeout, Lambda initializes the function again within the next invocation's "
@@ -181,7 +209,12 @@ def lint(
     problems = [
         ([reader.where], rule, problem)
         for reader in inspected.readers
-        for rule, problem in (*_mapping_problems(reader, record_bytes), *_size_problems(reader))
+        for rule, problem in (
+            *_mapping_problems(reader, record_bytes),
+            *_policy_problems(reader),
+            *_filter_problems(reader),
+            *_size_problems(reader),
+        )
     ]
     problems += _shared_problems(inspected, other_readers)
     problems += [
@@ -240,7 +273,7 @@ def _mapping_problems(reader: Reader, record_bytes: int) -> Iterator[tuple[str, 
     if mapping.batch_size is not UNKNOWN and mapping.batch_size > fitting:
         capacity = f"an event holds only {fitting} records of {record_bytes:,} bytes"
         yield "batch-over-6mb", f"BatchSize is {mapping.batch_size}, but {capacity}"
-    if mapping.retries in range(MIN_RETRIES):
+    if mapping.retries in range(MIN_RETRIES) and reader.policy != "park":
         yield "few-retries", f"MaximumRetryAttempts is {mapping.retries}"
     if reader.in_vpc:
         yield "vpc", "the function is in a VPC, which needs a route to DynamoDB"
@@ -250,6 +283,42 @@ def _mapping_problems(reader: Reader, record_bytes: int) -> Iterator[tuple[str, 
         yield "log-level", f"the function's ApplicationLogLevel is {reader.log_level}"
     if reader.ignored:
         yield "ignored-settings", f"a Kinesis mapping does not use {', '.join(reader.ignored)}"
+
+
+def _policy_problems(reader: Reader) -> Iterator[tuple[str, str]]:
+    """Finds the limits that ``KeyedConsumer`` rejects for the policy, or warns about."""
+    mapping, parks = reader.mapping, reader.policy == "park"
+    if reader.policy not in ("park", "stop", "drop") or mapping.is_endless:
+        return
+    wrong = []
+    if mapping.retries == INFINITE:
+        wrong.append("MaximumRetryAttempts is unlimited")
+    elif parks and mapping.retries in range(MIN_PARK_RETRIES):
+        wrong.append(f"MaximumRetryAttempts is {mapping.retries}")
+    if mapping.age_s is not UNKNOWN and (mapping.age_s == INFINITE) != parks:
+        wrong.append(f"MaximumRecordAgeInSeconds is {mapping.age_s if parks else 'unlimited'}")
+    if wrong:
+        yield "policy-limits", f"FAILURE_POLICY is {reader.policy}, but {' and '.join(wrong)}"
+
+
+def _filter_problems(reader: Reader) -> Iterator[tuple[str, str]]:
+    fields: set[str] = set()
+    for pattern in (*reader.mapping.filters, *reader.conditional_filters):
+        with suppress(TypeError, ValueError, RecursionError):  # unknown, or an empty-filter
+            fields.update(_fields(json.loads(pattern)))
+    if others := sorted(fields - {"data"}):
+        yield "unsupported-filter", f"a filter pattern refers to {', '.join(others)}"
+    if "data" in fields:
+        yield "data-filter", "a filter pattern refers to data"
+
+
+def _fields(pattern: Any) -> Iterator[str]:
+    for name, value in section(pattern).items():
+        if name == "$or" and isinstance(value, list):
+            for alternative in value:
+                yield from _fields(alternative)
+        else:
+            yield name
 
 
 def _size_problems(reader: Reader) -> Iterator[tuple[str, str]]:

@@ -30,7 +30,6 @@ SOUND = Mapping(
     on_failure=QUEUE_ARN,
     partial=True,
     starting_position="TRIM_HORIZON",
-    filters=('{"data": {"n": [1]}}',),
 )
 
 
@@ -52,7 +51,7 @@ FOUND = [
     ("empty-filter", mappings(filters=(None,))),
     ("empty-filter", mappings(filters=("",))),
     ("empty-filter", mappings(filters=("{}",))),
-    ("empty-filter", mappings(filters=('{"data": 1}', " { } "))),
+    ("empty-filter", mappings(filters=(UNKNOWN, " { } "))),
     ("empty-filter", mappings(filters=("{data: 1}",))),
     ("latest", mappings(starting_position="LATEST")),
     ("tumbling-window", mappings(tumbling_window_s=30)),
@@ -288,7 +287,7 @@ def test_the_command_exits_with_1_and_says_reason_and_fix(
     written = capsys.readouterr().out
     assert "FanOut: StartingPosition is LATEST [latest]\n  why: A mapping can" in written
     assert "  fix: Use TRIM_HORIZON" in written
-    assert "in 3 Kinesis mappings, 1 consumer" in written
+    assert "in 3 Kinesis mappings and 1 stream consumer" in written
     main(["lint", str(path), "--ignore", "latest"])
     assert "[latest]" not in capsys.readouterr().out
     assert main(["lint", str(path), "--json", "--record-bytes", "65536"]) == 1

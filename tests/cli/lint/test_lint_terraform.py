@@ -40,6 +40,13 @@ def change_of(plan, name):
     return next(each["change"] for each in plan["resource_changes"] if each["name"] == name)
 
 
+def test_the_policy_of_a_planned_function_is_checked(lint, plan):
+    variables = {"FAILURE_POLICY": "park"}
+    change_of(plan, "private")["after"]["environment"] = [{"variables": variables}]
+    change_of(plan, "careless")["after"]["function_name"] = "private"
+    assert "policy-limits" in lint(plan)[1]["careless"]
+
+
 def test_every_rule_applies_to_a_plan(lint, plan):
     status, rules, notes = lint(plan)
     modules = ('sound["a.b"]', 'sound["c[0]"]', 'sound["d"]', "unknown", "unset")

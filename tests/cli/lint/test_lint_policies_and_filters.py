@@ -1,0 +1,76 @@
+"""``lint`` gives the construct's warnings about retry limits and event filters."""
+
+import json
+
+import pytest
+
+from tests.cli.lint.test_lint_templates import lint, mapping, resource, sam
+
+__all__ = ["lint"]
+
+ORDERS, INSERTS = {"data": {"type": ["order"]}}, {"eventName": ["INSERT"]}
+
+
+def environment(policy):
+    return {"Timeout": 30, "Environment": {"Variables": {"FAILURE_POLICY": policy}}}
+
+
+@pytest.mark.parametrize(
+    ("policy", "retries", "age_s", "problem"),
+    [
+        ("park", 1, -1, "MaximumRetryAttempts is 1"),
+        ("park", 249, -1, "MaximumRetryAttempts is 249"),
+        ("park", 250, -1, None),
+        ("park", 2000, 3600, "MaximumRecordAgeInSeconds is 3600"),
+        ("park", {"Ref": "Open"}, {"Ref": "Open"}, None),
+        ("stop", 10, -1, "MaximumRecordAgeInSeconds is unlimited"),
+        ("drop", -1, 3600, "MaximumRetryAttempts is unlimited"),
+        ("drop", 10, 3600, None),
+        ("a value of another library", 5, -1, None),
+        ({"Ref": "Open"}, 5, -1, None),
+    ],
+    ids=str,
+)
+def test_limits_must_suit_the_policy(policy, retries, age_s, problem, lint):
+    limits = {"MaximumRetryAttempts": retries, "MaximumRecordAgeInSeconds": age_s}
+    resources = {
+        "F": resource("Lambda::Function", **environment(policy)),
+        "M": mapping(FunctionName={"Ref": "F"}, **limits),
+    }
+    status, _, remarks = lint(resources)
+    assert status == 0
+    assert problem is None or f"FAILURE_POLICY is {policy}, but {problem} [" in remarks
+    assert lint(resources, "--strict")[1] == (["M policy-limits"] if problem else [])
+
+
+def test_a_sam_function_inherits_its_policy(lint):
+    function = sam(MaximumRetryAttempts=5)
+    function["Properties"]["Environment"] = {"Variables": {"PARKING_CONSUMER": "billing"}}
+    findings = lint({"F": function}, "--strict", Globals={"Function": environment("park")})[1]
+    assert findings == ["F.Events.E policy-limits"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "rules"),
+    [
+        (ORDERS, ["data-filter"]),
+        (INSERTS, ["unsupported-filter"]),
+        ({"type": ["order"]}, ["unsupported-filter"]),
+        ({"partitionKey": ["a"]}, ["unsupported-filter"]),
+        ({"$or": [ORDERS, {"$or": [INSERTS]}]}, ["unsupported-filter", "data-filter"]),
+        ({"$or": "text"}, ["unsupported-filter"]),
+        ([ORDERS], []),
+    ],
+    ids=str,
+)
+def test_a_filter_gets_a_warning(pattern, rules, lint):
+    resources = {"M": mapping(FilterCriteria={"Filters": [{"Pattern": json.dumps(pattern)}]})}
+    assert lint(resources)[:2] == (0, [])
+    assert lint(resources, "--strict")[1] == [f"M {each}" for each in rules]
+
+
+def test_a_pattern_that_is_passed_to_the_published_template_is_checked(lint, pytestconfig):
+    url = str(pytestconfig.rootpath / "docs/snippet/keyed-consumer.yaml")
+    parameters = {"FilterPattern2": json.dumps(INSERTS)}
+    resources = {"C": resource("CloudFormation::Stack", TemplateURL=url, Parameters=parameters)}
+    assert lint(resources, "--strict")[1] == ["C/Mapping unsupported-filter"]
