@@ -151,7 +151,7 @@ def _unblock(facts: Facts) -> Iterator[Advice]:
         sentence = "Alternatively, limit the retries so that Lambda discards the batch"
         command = (
             f"aws lambda update-event-source-mapping --uuid {mapping.uuid} "
-            "--maximum-retry-attempts 3 --bisect-batch-on-function-error"
+            "--maximum-retry-attempts 10 --bisect-batch-on-function-error"
         )
         if not mapping.on_failure:
             sentence += " (replace QUEUE_ARN with the ARN of an SQS queue)"

@@ -131,6 +131,11 @@ class Facts:
     """What could not be read, each with its reason."""
     window_ms: int = 3_600_000
 
+    @property
+    def batch_errors(self) -> Series:
+        """The function's errors, unless they can come from redrives of keys that crash or hang."""
+        return () if self.parked_keys else self.counted.get("Errors", ())
+
     def total(self, metric: str, since_ms: float = 0) -> float:
         return sum(each.value for each in self.counted.get(metric, ()) if each.at_ms >= since_ms)
 
@@ -226,7 +231,7 @@ def _has_got_through(facts: Facts, age: Point | None, now_ms: float) -> bool:
 def _works_again(facts: Facts, now_ms: float) -> bool:
     """Whether every invocation of a minute failed, and not all of the next one; or the mapping that
     stood still did not call the function again when it was due."""
-    errors, calls = dict(facts.counted.get("Errors", ())), facts.counted.get("Invocations", ())
+    errors, calls = dict(facts.batch_errors), facts.counted.get("Invocations", ())
     if [errors.get(at_ms, 0) < times for at_ms, times in calls[-2:]] == [False, True]:
         return True
     pauses = [later - earlier for earlier, later in pairwise(facts.invoked)]
@@ -252,7 +257,7 @@ def _status(facts: Facts, age: Point | None, now_ms: float) -> Status:
     if any(each.failing for each in facts.held) or (fails and stands_for_sure):
         return Status.BLOCKED
     recent_ms = now_ms - RECENT_MS
-    errors = facts.total("Errors", recent_ms)
+    errors = sum(each.value for each in facts.batch_errors if each.at_ms >= recent_ms)
     if facts.standstill or 0 < facts.total("Invocations", recent_ms) <= errors:
         return Status.LOOKS_BLOCKED
     if _has_stopped_reading(facts, fresh_ms):

@@ -60,7 +60,10 @@ def standing(minutes: int, periods: int | None = None) -> Standstill:
 
 FAN_OUT = mapping(source_arn=CONSUMER_ARN, event_counts=True)
 EARLIER = series(5.0, last_ms=NOW_MS - 30 * MINUTE_MS)
+PROBED = counted(Errors=series(1.0, 1.0), Invocations=series(1.0, 1.0))
+"""Every scheduled redrive meets a parked key that crashes, and the stream is idle."""
 STATUSES = [
+    (Status.MOVING, facts(counted=PROBED, parked_keys=1)),
     (
         Status.IDLE,
         facts(
@@ -330,7 +333,7 @@ def test_the_report_of_a_blocked_mapping_says_all_that_is_asked_within_80_column
         "Lambda retries the whole batch indefinitely",
         "expires from the stream: ",
         f"shardlane peek --stream order-events --sequence {SEQUENCE}",
-        "--maximum-retry-attempts 3",
+        "--maximum-retry-attempts 10",
     ):
         assert part in written
 
