@@ -30,7 +30,10 @@ _BUCKET = {"note": "omit it, because each parked record stores the location of i
 _FLAGS: dict[str, dict[str, dict[str, Any]]] = {
     "consume": {
         "--parking-bucket": _BUCKET,
-        "--redrive": {"note": "use `shardlane redrive --all` instead", "nargs": 0},
+        "--redrive": {
+            "note": "use `shardlane redrive --table TABLE --consumer ID --all` instead",
+            "nargs": 0,
+        },
     },
     "peek": {"--shard": {"note": "omit it, because the sequence number identifies the shard"}},
     "redrive": {"--bucket": _BUCKET},

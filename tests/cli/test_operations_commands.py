@@ -151,7 +151,7 @@ def test_wrong_arguments_are_named(
         (["redrive"], "specify --key, --key-hash, --reason"),
         (["redrive", "--all", "--key", "k"], "cannot be combined"),
         (["redrive", "--from-sqs", "q", "--reason", "x"], "cannot be combined"),
-        (["redrive", "--key", "a", "--key", "b", "--skip-first", "x"], "use `shardlane skip`"),
+        (["redrive", "--key", "a", "--key", "b", "--skip-first", "x"], "use the skip command"),
         (
             ["redrive", "--key", "a", "--older-than", "1h", "--skip-first", "y"],
             "no other selection",

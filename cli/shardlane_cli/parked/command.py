@@ -69,7 +69,7 @@ def execute(given: argparse.Namespace) -> int:
     if (given.payload or given.event) and not selection.is_one_key:
         raise ShardlaneError(
             "--payload and --event require --key or --key-hash for one key. For several keys, use "
-            "`shardlane export`"
+            "the export command"
         )
     if (given.after or given.full_summary) and (selection.is_one_key or given.sweep):
         raise ShardlaneError("--after and --full-summary apply only to the list of keys")

@@ -117,8 +117,8 @@ def _validate_repair(given: argparse.Namespace, selection: Selection) -> None:
         if getattr(given, name) is not None and not selection.is_one_key:
             raise ShardlaneError(
                 f"--{name.replace('_', '-')} requires --key or --key-hash for one key, and no "
-                "other selection. Otherwise, use `shardlane skip`, or `shardlane export` and "
-                "`shardlane import`"
+                "other selection. Otherwise, use the skip command, or the export and import "
+                "commands"
             )
     if given.replace_first is None and given.raw:
         raise ShardlaneError("--raw requires --replace-first")

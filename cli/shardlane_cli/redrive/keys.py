@@ -18,7 +18,7 @@ from shardlane_cli.common.aws import Clients
 from shardlane_cli.common.concurrency import concurrently
 from shardlane_cli.common.terminal import Progress, counted, shown_key, wrapped
 from shardlane_cli.common.text import printable
-from shardlane_cli.lot.location import Lot, batched, position
+from shardlane_cli.lot.location import Lot, batched, position, suggestion
 from shardlane_cli.redrive.function import FunctionRedrive, KeyResult
 from shardlane_cli.repair.batch_holds import FLAG, is_held_by_batch
 
@@ -81,7 +81,8 @@ class KeyRedrive:
             if self._total <= MAX_LISTED_KEYS or (has_failed and self._failed <= MAX_LISTED_KEYS):
                 _print_result(result, self._given.keys)
             elif has_failed and self._failed == MAX_LISTED_KEYS + 1:
-                print("Further failures are only counted. `shardlane parked` lists them.")
+                command = suggestion(self._given, "parked")
+                print(f"Further failures are only counted. To list them:\n{command}")
             if self._given.function is None and not self._given.wait:
                 self._show_progress()
         if self._total > 1:

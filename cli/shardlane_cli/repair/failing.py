@@ -42,10 +42,12 @@ class FailingRecords:
         if waiting:
             notice = (
                 f"Omitted {counted(waiting, 'key')} without a failing record. The first record is "
-                "waiting for its turn, or crashes the process, which stores no error. To select "
-                "it, use `shardlane export --all-records`."
+                "waiting for its turn, or crashes the process, which stores no error. To export "
+                "it, choose a FILE and run:"
             )
-            print(wrapped(notice), file=sys.stderr)
+            words = (*(self._selection.words() or ["--all"]), "--all-records", "--output", "FILE")
+            command = suggestion(self._given, "export", *words)
+            print(wrapped(notice), command, sep="\n", file=sys.stderr)
         if self.undecided:
             print(self._undecided_notice(), file=sys.stderr)
 

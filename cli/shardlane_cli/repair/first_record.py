@@ -188,7 +188,7 @@ def _checked(data: bytes, original: bytes, path: str) -> bytes:
                 case {"Records": [{"kinesis": _}, *_]}:
                     raise InputError(path, "this is a Lambda event, but only a payload is expected")
                 case {"id": _, "table": _, "consumer": _, "parked_ms": _}:
-                    raise InputError(path, "this is an export; pass it to `shardlane import`")
+                    raise InputError(path, "this is an export; pass it to the import command")
             return text.encode()
         if not is_plain_text(original):
             return data

@@ -38,6 +38,7 @@ from shardlane_cli.repair.spool import Span, Spool
 class Status(Enum):
     PENDING = "not changed, because a batch or a redrive holds the key. Repeat the command"
     CORRECTED = "corrected"
+    RESTORED = "restored to the original payload, which will probably fail again"
     SKIPPED = "skipped"
     UNCHANGED = "not edited"
     APPLIED = "already applied"
@@ -50,7 +51,7 @@ class Status(Enum):
     UNREADABLE = "not changed, because the payload cannot be backed up"
 
 
-_DONE = (Status.CORRECTED, Status.SKIPPED)
+_DONE = (Status.CORRECTED, Status.RESTORED, Status.SKIPPED)
 _INCOMPLETE = (Status.PENDING, Status.REPLACED, Status.EDITED, Status.UNREADABLE)
 
 
@@ -70,6 +71,8 @@ class Plan:
     def __init__(self, lot: Lot, spool: Spool, selection: str = "") -> None:
         self.lot, self.spool, self._selection = lot, spool, selection
         self.changes: list[Change] = []
+        self.failing_again: set[str] = set()
+        """The hashes of keys in which another record has failed, so that a redrive is futile."""
         self._originals: dict[RecordId, tuple[Span, str]] = {}
         """The backup line and the payload's digest for each accepted change."""
         self._summary = Summary()
@@ -109,6 +112,8 @@ class Plan:
         """
         pending = [each for each in self.changes if each.id in self._originals]
         _report([each for each in self.changes if each.id not in self._originals])
+        if given.dry_run and self._incomplete():
+            print("Without --dry-run, these records make the command exit with 1.")
         parked = self._keys_to_redrive()
         if pending:
             errors = self._summary.table(SystemClock.wall_ms(), "RECORDS")
@@ -116,7 +121,7 @@ class Plan:
             keys = counted(len({each.id.key_hash for each in pending}), "key")
             what = f"{verb} {counted(len(pending), 'record')} of {keys} and redrive the keys"
         elif parked:
-            what = f"{verb} no record and redrive {counted(len(parked), 'key')}"
+            what = f"redrive {counted(len(parked), 'key')}"
         else:
             print(f"There is nothing to {verb}.")
             return 1 if self._incomplete() and not given.dry_run else 0
@@ -145,8 +150,8 @@ class Plan:
     def _keys_to_redrive(self) -> list[ParkedKey]:
         # An interrupted command may have changed a key without redriving it.
         hashes = [each.id.key_hash for each in self.changes if each.status is not Status.UNCHANGED]
-        incomplete = self._incomplete()
-        ready = [each for each in hashes if each not in incomplete]
+        omitted = self._incomplete() | self.failing_again
+        ready = [each for each in hashes if each not in omitted]
         return list(find_keys(self.lot.store, self.lot.consumer, ready).values())
 
     def _default_backup(self) -> Path:
@@ -194,8 +199,10 @@ class Plan:
         if change.replacement is None:
             editor.skip(record)
             return Status.SKIPPED
-        is_replaced = editor.replace_payload(record, self.spool.read(change.replacement))
-        return Status.CORRECTED if is_replaced else Status.GONE
+        payload = self.spool.read(change.replacement)
+        if not editor.replace_payload(record, payload):
+            return Status.GONE
+        return Status.RESTORED if digest_of(payload) == record.digest else Status.CORRECTED
 
 
 def _report(changes: list[Change]) -> None:

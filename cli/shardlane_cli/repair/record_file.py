@@ -108,7 +108,7 @@ def _location(lot: Lot) -> dict[str, str]:
 def _parse(number: int, fields: Any, lot: Lot) -> Line:
     for name in ("id", *_location(lot)):
         if not isinstance(fields, dict) or name not in fields:
-            raise ValueError(f'"{name}" is missing; expected a line from `shardlane export`')
+            raise ValueError(f'"{name}" is missing; expected a line from the export command')
     for name, expected in _location(lot).items():
         if fields[name] != expected:
             raise ValueError(f"the record belongs to {name} {fields[name]!r}, not {expected!r}")

@@ -9,11 +9,13 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 from shardlane.errors import ShardlaneError
 from shardlane.parking.editing import has_failed
+from shardlane.parking.stores import Parked
 from shardlane_cli.common.aws import account
 from shardlane_cli.common.files import FilePath, InputError
 from shardlane_cli.common.terminal import add_confirmation, counted, wrapped
@@ -66,6 +68,7 @@ def execute(given: argparse.Namespace) -> int:
             _plan_file(plan, given.from_file)
         elif is_resumed:
             _resume(plan, given.backup, fingerprint)
+            plan.failing_again = {each.key_hash for each in _others(plan, selection)}
         else:
             for record in failing:
                 plan.changes.append(change := Change(RecordId.of(record), None))
@@ -94,14 +97,17 @@ def _resume(plan: Plan, backup: Path, fingerprint: str) -> None:
     print(wrapped(f"Resuming with only the records in {backup}. {advice}"))
 
 
+def _others(plan: Plan, selection: Selection) -> Iterator[Parked]:
+    """Streams the failing records of the selected keys that are not in the backup."""
+    confirmed = {each.id for each in plan.changes}
+    for _, head in selection.matches(plan.lot):
+        if head is not None and has_failed(head) and RecordId.of(head) not in confirmed:
+            yield head
+
+
 def _report_others(plan: Plan, selection: Selection, given: argparse.Namespace) -> list[str]:
     """Reports and returns the selected keys whose failing records are not in the backup."""
-    confirmed = {each.id for each in plan.changes}
-    keys = [
-        head.key
-        for _, head in selection.matches(plan.lot)
-        if head is not None and has_failed(head) and RecordId.of(head) not in confirmed
-    ]
+    keys = [each.key for each in _others(plan, selection)]
     if keys:
         problem = (
             f"Did not skip {counted(len(keys), 'other matching record')}, because {given.backup} "

@@ -142,7 +142,7 @@ def test_a_record_that_waits_for_another_key_is_not_skipped(incident):
 def test_a_plan_does_not_announce_a_redrive_that_it_omits(two):
     for key in BEFORE:
         replace_first(two.store, head(two, key), json.dumps(bad(9)).encode())
-    assert "There is nothing to correct" in two.run(*IMPORT, "--dry-run")
+    assert "exit with 1. There is nothing to correct" in two.run(*IMPORT, "--dry-run")
     assert "There is nothing to correct" in two.run(*IMPORT, status=1)
 
 

@@ -104,6 +104,7 @@ def test_the_backup_of_an_earlier_incident_is_reported(key, incident):
     backup = Path("skipped.jsonl").read_bytes()
     incident.send(key, bad(2), good(3))
     output = incident.run(*SKIP, status=1)
+    assert "There is nothing to skip." in output
     assert "Did not skip 1 other matching record" in output
     assert key_hash(key)[:12] in output
     assert "a new file for --backup" in output
@@ -139,6 +140,11 @@ def test_overwrite_undoes_or_redoes_an_import(file, left, mistake):
         assert mistake.parked() == {"alice": left}
     (saved,) = Path().glob("backup-*")
     assert [json.loads(each["data"]) for each in lines(saved)] == [TYPO]
+
+
+def test_undoing_an_import_is_not_reported_as_a_correction(mistake):
+    output = mistake.run("import", "backup.jsonl", "--overwrite", "--yes", status=1)
+    assert "1 record: restored to the original payload" in output
 
 
 def test_overwrite_replaces_only_the_revision_that_was_shown(mistake, monkeypatch):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -101,7 +102,7 @@ class RedriveLock:
                     return age_ms
                 await self._release()
             elif age_ms > SKEW_MS:  # Nothing renews this note, so waiting is pointless.
-                self._warn(_PAUSE_MS - age_ms)
+                self._warn(lot, _PAUSE_MS - age_ms)
                 break
             await asyncio.sleep(_MAX_WAIT_S * client.draw())
         return 0
@@ -123,13 +124,14 @@ class RedriveLock:
                     lot.delete_note(name)
         return age_ms if found.keys else None
 
-    def _warn(self, left_ms: float) -> None:
+    def _warn(self, lot: OpenLot, left_ms: float) -> None:
         if (now_ms := self._client.clock.wall_ms()) > self._warned_ms + _PAUSE_MS:
             self._warned_ms = now_ms
             _log.warning(
                 "Automatic redrives are paused for %.0f s, because a process ended during one. "
-                "Run `shardlane redrive` to end the pause",
+                "To end the pause, run `shardlane redrive --table TABLE --consumer %s --all`",
                 left_ms / 1000,
+                shlex.quote(lot.consumer),
             )
 
 
