@@ -78,6 +78,7 @@ class StageBuilder:
                 stream_name=stream_name,
                 application=self._worker_name,
                 props=alarms,
+                parking_table=lot.table.table_name,
             )
         self._dashboard(
             stack,

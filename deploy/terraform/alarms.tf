@@ -8,8 +8,10 @@ locals {
 
   has_fan_out_metrics = local.fan_out && !var.stream_in_other_account
 
-  # In a pause, `dead` fires at half of the time after which records are lost. CloudWatch evaluates
-  # at most a day of minutes, or a week of hours.
+  parked_command = "`shardlane parked --function ${var.function.function_name}${local.qualifier} --region ${local.region}`"
+
+  # In a pause, `dead` is named `paused` and fires at half of the time after which records are lost.
+  # CloudWatch evaluates at most a day of minutes, or a week of hours.
   pause_limit   = local.parks ? "Records expire after the stream's retention period of ${var.retention_hours} hours (taken from the alarms' retention setting)." : "Lambda discards records at the mapping's maximum record age of 1 hour."
   pause_min     = local.parks ? var.retention_hours * 30 : local.age_s / 120
   pause_hourly  = local.pause_min > 1440
@@ -46,7 +48,7 @@ locals {
   alarms = {
     failed = {
       source = "mapping", metric = "FailedInvokeEventCount", minutes = [3, 5]
-      reason = "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs at least two timeouts. If FailedRecords is 0, batches may be too large for the function's timeout. Run `shardlane stuck` to find the cause."
+      reason = "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs at least two timeouts. If FailedRecords is 0, batches may be too large for the function's timeout. Run `shardlane stuck --region ${local.region}` to find the cause."
     }
     dropped = {
       source = "mapping", metric = "DroppedEventCount"
@@ -77,16 +79,16 @@ locals {
     parked = {
       source    = "processor", metric = "ParkedKeys", statistic = "Maximum", missing = "ignore"
       threshold = var.parked_keys_threshold, comparison = "GreaterThanOrEqualToThreshold"
-      reason    = "The number of parked keys is ${var.parked_keys_threshold} or more. Run `shardlane parked` to see the errors, and check for a recent producer or handler release."
+      reason    = "The number of parked keys is ${var.parked_keys_threshold} or more. Run ${local.parked_command} to see the errors, and check for a recent producer or handler release."
     }
     parked-age = {
       source    = "processor", metric = "OldestParkedKeyAge", statistic = "Maximum", missing = "ignore"
       threshold = var.parked_after_s
-      reason    = "A key has been parked for more than ${var.parked_after_s} seconds. Run `shardlane parked` to see the error, fix the handler or the record, then redrive."
+      reason    = "A key has been parked for more than ${var.parked_after_s} seconds. Run ${local.parked_command} to see the error, fix the handler or the record, then redrive."
     }
     resting = {
       source = "processor", metric = "RestingKeys", statistic = "Maximum", missing = "ignore"
-      reason = "A parked key has been failing for 24 hours and is now retried only once a day. Run `shardlane parked` to see the error, fix the handler or the record, then redrive."
+      reason = "A parked key has been failing for 24 hours and is now retried only once a day. Run ${local.parked_command} to see the error, fix the handler or the record, then redrive."
     }
     schedule = {
       source = "schedule", metric = "FailedInvocations", minutes = [3, 5]
@@ -118,13 +120,14 @@ locals {
   }
 }
 
+# `dead` has no warm_up_configuration, because earlier 6.x providers reject that block.
 resource "aws_cloudwatch_metric_alarm" "this" {
   for_each = {
     for name, alarm in local.alarms : name => alarm
     if alarm.source != "fan_out" || local.has_fan_out_metrics
   }
 
-  alarm_name          = "${var.name}-${each.key}"
+  alarm_name          = "${var.name}-${var.paused && each.key == "dead" ? "paused" : each.key}"
   alarm_description   = "${var.consumer}: ${each.value.reason}"
   namespace           = local.sources[each.value.source].namespace
   dimensions          = local.sources[each.value.source].dimensions

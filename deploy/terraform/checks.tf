@@ -1,18 +1,49 @@
 # Warnings that plan and apply print. They do not stop either command.
 
+locals {
+  # Terraform has no recursion. An $or below the second level counts as an unsupported field.
+  patterns     = [for each in var.filters : jsondecode(each)]
+  alternatives = flatten([for each in local.patterns : try(each["$or"], [])])
+  innermost    = flatten([for each in local.alternatives : try(each["$or"], [])])
+  filter_fields = setunion(
+    setsubtract(flatten([for each in concat(local.patterns, local.alternatives) : try(keys(each), [])]), ["$or"]),
+    flatten([for each in local.innermost : try(keys(each), [])]),
+  )
+  unsupported_fields = sort(setsubtract(local.filter_fields, ["data"]))
+}
+
 check "paused" {
   assert {
     condition     = !var.paused || contains(var.acknowledged_warnings, "paused")
-    error_message = "The consumer is paused: its mapping and its redrives are disabled. ${local.pause_limit} Resume before then, and earlier if the consumer was already behind. The dead alarm fires after ${local.pause_window}."
+    error_message = "The consumer is paused: its mapping and its redrives are disabled. ${local.pause_limit} Resume before then, and earlier if the consumer was already behind. The paused alarm fires after ${local.pause_window}."
+  }
+}
+
+check "paused_at_latest" {
+  assert {
+    condition     = !var.paused || aws_lambda_event_source_mapping.this.starting_position != "LATEST" || contains(var.acknowledged_warnings, "paused-at-latest")
+    error_message = "The paused mapping starts at LATEST. A shard from which it has not yet processed a record has no position to keep, so Lambda can skip the records that arrive there during the pause. Pause it only if every shard has delivered a record, or if those records are not needed."
+  }
+}
+
+check "few_retries" {
+  assert {
+    condition     = !local.parks || local.retries >= 250 || contains(var.acknowledged_warnings, "few-retries")
+    error_message = "retry_attempts is ${local.retries}, so Lambda can discard records in an outage of less than an hour. Use at least 250."
+  }
+}
+
+check "unsupported_filter" {
+  assert {
+    condition     = length(local.unsupported_fields) == 0 || contains(var.acknowledged_warnings, "unsupported-filter")
+    error_message = "A filter pattern refers to ${join(", ", local.unsupported_fields)}. Lambda supports Kinesis filters only on `data`, so a pattern on another field can discard every record, and no alarm reports it. Put the fields of the payload under `data`, as in {\"data\": {\"type\": [\"order\"]}}, or filter in the handler."
   }
 }
 
 check "data_filter" {
   assert {
-    condition = contains(var.acknowledged_warnings, "data-filter") || !anytrue([
-      for each in var.filters : can(jsondecode(each).data) || try(anytrue([for one in jsondecode(each)["$or"] : can(one.data)]), false)
-    ])
-    error_message = "A filter pattern on `data` discards every record that is not JSON, including KPL aggregates, compressed records and malformed records. They are not parked, and no alarm reports them. If your producers send only plain JSON, add data-filter to acknowledged_warnings. Otherwise, filter in the handler."
+    condition     = !contains(local.filter_fields, "data") || contains(var.acknowledged_warnings, "data-filter")
+    error_message = "A filter pattern on `data` discards every record that is not JSON, including compressed records, malformed records and, without enhanced fan-out, KPL aggregates. They are not parked, and no alarm reports them. If your producers send only plain JSON, add data-filter to acknowledged_warnings. Otherwise, filter in the handler."
   }
 }
 

@@ -131,7 +131,7 @@ variable "filters" {
       "eventName", "eventSource", "eventSourceARN", "eventVersion", "invokeIdentityArn",
       "kinesisSchemaVersion", "partitionKey", "sequenceNumber",
     ])) == 0
-    error_message = "filters must refer to fields of a Kinesis record, such as partitionKey. Put the fields of the payload under data."
+    error_message = "filters must refer to fields of a Kinesis record. Put the fields of the payload under data."
   }
 }
 
@@ -143,7 +143,7 @@ variable "paused" {
 }
 
 variable "acknowledged_warnings" {
-  description = "The warnings to omit: data-filter, no-alarm-actions, paused or small-function."
+  description = "The warnings to omit: data-filter, few-retries, no-alarm-actions, paused, paused-at-latest, small-function or unsupported-filter."
   type        = set(string)
   default     = []
   nullable    = false
@@ -155,7 +155,7 @@ variable "alarm_topic_arns" {
 }
 
 variable "retention_hours" {
-  description = "The stream's retention period. The losing alarm, and the dead alarm in a pause, fire at half of it."
+  description = "The stream's retention period. The losing and paused alarms fire at half of it."
   type        = number
   default     = 24
 }

@@ -43,20 +43,22 @@ Parameters:
     Default: 'false'
     AllowedValues: ['true', 'false']
     Description: Disables the mapping and the redrives, and keeps the position and the parked
-      records. Unread records expire after the stream's retention period.
+      records. Unread records expire after the stream's retention period. With LATEST, a shard that
+      has not yet delivered a record has no position, and its records can be skipped.
   PauseAlarmHours:
     Type: Number
     Default: 12
     MinValue: 12
     MaxValue: 168
-    Description: Half of the stream's retention period. In a pause, the dead alarm fires then.
+    Description: Half of the stream's retention period. The paused alarm fires then.
   FilterPattern1:
     Type: String
     Default: ''
     MaxLength: 4096
     Description: An event filter, as JSON. Lambda discards each record that matches no pattern. A
-      pattern on data also discards every record that is not JSON, including KPL aggregates,
-      compressed records and malformed records.
+      pattern on data also discards every record that is not JSON, including compressed records,
+      malformed records and, without enhanced fan-out, KPL aggregates. A pattern on another field is
+      not supported and can discard every record.
   FilterPattern2: {Type: String, Default: '', MaxLength: 4096}
   FilterPattern3: {Type: String, Default: '', MaxLength: 4096}
   FilterPattern4: {Type: String, Default: '', MaxLength: 4096}
@@ -69,7 +71,12 @@ Parameters:
     Description: Also set this as the function's REDRIVE_BATCH_SIZE
   MaximumBatchingWindowInSeconds: {Type: Number, Default: 0, MinValue: 0, MaxValue: 300}
   ParallelizationFactor: {Type: Number, Default: 1, MinValue: 1, MaxValue: 10}
-  MaximumRetryAttempts: {Type: Number, Default: 2000, MinValue: 100, MaxValue: 10000}
+  MaximumRetryAttempts:
+    Type: Number
+    Default: 2000
+    MinValue: 100
+    MaxValue: 10000
+    Description: With fewer than 250, Lambda can discard records in an outage of less than an hour
   StartingPosition:
     Type: String
     Default: TRIM_HORIZON
@@ -138,7 +145,7 @@ Outputs:
   PauseLimit:
     Condition: IsPaused
     Value: !Sub The consumer is paused. Unread records expire after the stream's retention period,
-      which is assumed to be twice ${PauseAlarmHours} hours. The dead alarm fires after
+      which is assumed to be twice ${PauseAlarmHours} hours. The paused alarm fires after
       ${PauseAlarmHours} hours.
 Resources:
   Grants:
@@ -399,7 +406,7 @@ Resources:
         Fn::Sub: '${Consumer}: Batches failed, timed out or ended early in 3 of the last 5 minutes.
           A shard is blocked while Lambda retries its batch, and a record that hangs costs at least
           two timeouts. If FailedRecords is 0, batches may be too large for the function''s timeout.
-          Run `shardlane stuck` to find the cause.'
+          Run `shardlane stuck --region ${AWS::Region}` to find the cause.'
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-failed
       ComparisonOperator: GreaterThanThreshold
@@ -618,8 +625,15 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: The number of parked keys is 100 or more. Run `shardlane parked` to
-          see the errors, and check for a recent producer or handler release.'
+        Fn::Sub:
+        - '${Consumer}: The number of parked keys is 100 or more. Run `shardlane parked --function
+          ${Target} --region ${AWS::Region}` to see the errors, and check for a recent producer or
+          handler release.'
+        - Target:
+            Fn::If:
+            - HasAlias
+            - Fn::Sub: ${FunctionName}:${FunctionAlias}
+            - Ref: FunctionName
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-parked
       ComparisonOperator: GreaterThanOrEqualToThreshold
@@ -652,8 +666,15 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked`
-          to see the error, fix the handler or the record, then redrive.'
+        Fn::Sub:
+        - '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked --function
+          ${Target} --region ${AWS::Region}` to see the error, fix the handler or the record, then
+          redrive.'
+        - Target:
+            Fn::If:
+            - HasAlias
+            - Fn::Sub: ${FunctionName}:${FunctionAlias}
+            - Ref: FunctionName
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-parked-age
       ComparisonOperator: GreaterThanThreshold
@@ -686,9 +707,15 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription:
-        Fn::Sub: '${Consumer}: A parked key has been failing for 24 hours and is now retried only
-          once a day. Run `shardlane parked` to see the error, fix the handler or the record, then
-          redrive.'
+        Fn::Sub:
+        - '${Consumer}: A parked key has been failing for 24 hours and is now retried only once a
+          day. Run `shardlane parked --function ${Target} --region ${AWS::Region}` to see the error,
+          fix the handler or the record, then redrive.'
+        - Target:
+            Fn::If:
+            - HasAlias
+            - Fn::Sub: ${FunctionName}:${FunctionAlias}
+            - Ref: FunctionName
       AlarmName:
         Fn::Sub: ${AWS::StackName}-${Consumer}-resting
       ComparisonOperator: GreaterThanThreshold
@@ -764,7 +791,13 @@ Resources:
           - Fn::Sub: '${Consumer}: The event source mapping has not polled the stream for 5 minutes.
               Check that it exists, is enabled and has permission to read the stream.'
       AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-dead
+        Fn::Sub:
+        - ${AWS::StackName}-${Consumer}-${DeadOrPaused}
+        - DeadOrPaused:
+            Fn::If:
+            - IsPaused
+            - paused
+            - dead
       ComparisonOperator: LessThanThreshold
       DatapointsToAlarm:
         Fn::If:
@@ -944,7 +977,7 @@ Resources:
         Fn::If:
         - FanOut
         - Fn::Sub:
-          - '{"widgets":[{"type":"alarm","width":24,"height":5,"x":0,"y":0,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dead","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-behind","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":5,"properties":{"markdown":"##
+          - '{"widgets":[{"type":"alarm","width":24,"height":5,"x":0,"y":0,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-behind","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":5,"properties":{"markdown":"##
             Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":6,"properties":{"view":"timeSeries","title":"Arrival
             to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":6,"properties":{"view":"timeSeries","title":"Iterator
             age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":6,"properties":{"view":"timeSeries","title":"Fan-out
@@ -976,7 +1009,12 @@ Resources:
             calls per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShard.Success","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
             successful","period":60,"stat":"Sum"}],["AWS/Kinesis","SubscribeToShard.RateExceeded","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
             rejected","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-          - StreamName:
+          - DeadOrPaused:
+              Fn::If:
+              - IsPaused
+              - paused
+              - dead
+            StreamName:
               Fn::Select:
               - 1
               - Fn::Split:
@@ -993,7 +1031,7 @@ Resources:
                     - /
                     - Fn::Sub: ${StreamConsumerArn}///
         - Fn::Sub:
-          - '{"widgets":[{"type":"alarm","width":24,"height":5,"x":0,"y":0,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dead"]}},{"type":"text","width":24,"height":1,"x":0,"y":5,"properties":{"markdown":"##
+          - '{"widgets":[{"type":"alarm","width":24,"height":5,"x":0,"y":0,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}"]}},{"type":"text","width":24,"height":1,"x":0,"y":5,"properties":{"markdown":"##
             Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":6,"properties":{"view":"timeSeries","title":"Arrival
             to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":6,"properties":{"view":"timeSeries","title":"Iterator
             age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":6,"properties":{"view":"timeSeries","title":"Invocation
@@ -1021,7 +1059,12 @@ Resources:
             writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
             reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":34,"properties":{"view":"timeSeries","title":"Lambda
             throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-          - StreamName:
+          - DeadOrPaused:
+              Fn::If:
+              - IsPaused
+              - paused
+              - dead
+            StreamName:
               Fn::Select:
               - 1
               - Fn::Split:

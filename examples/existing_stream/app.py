@@ -48,6 +48,7 @@ def build(app: App) -> Stack:
         consumer="billing",
         alarms=AlarmProps(topic=AlarmTopic(stack, "Alarms", email=setting("alarm_email"))),
         latency_metric=True,
+        paused=False,  # Reverting a later change to True then resumes the mapping.
     )
     ConsumerDashboard(stack, "Dashboard", consumer=consumer)
     return stack

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import cast
 
 import jsii
-from aws_cdk import Annotations, CfnCondition, Duration, Fn, Stack, Token
+from aws_cdk import Annotations, Aws, CfnCondition, Duration, Fn, Stack, Token
 from aws_cdk import aws_cloudwatch as cloudwatch
 from aws_cdk import aws_cloudwatch_actions as actions
 from aws_cdk import aws_sns as sns
@@ -126,6 +126,11 @@ class _WarnWithoutActions:
         return []
 
 
+def _command(arguments: str) -> str:
+    """The reader's default Region need not be the alarm's."""
+    return f"`shardlane {arguments} --region {Aws.REGION}`"
+
+
 def _resource(alarm: cloudwatch.Alarm) -> cloudwatch.CfnAlarm:
     return cast(cloudwatch.CfnAlarm, alarm.node.default_child)
 
@@ -156,12 +161,14 @@ class AlarmGroup(Construct):
         minutes: tuple[int, int] = (1, 1),
         missing: cloudwatch.TreatMissingData = cloudwatch.TreatMissingData.NOT_BREACHING,
         comparison: cloudwatch.ComparisonOperator = MORE_THAN,
+        suffix: str | None = None,
     ) -> None:
         """Adds an alarm that fires when the metric exceeds ``above`` in M out of N ``minutes``.
 
         Most metrics have data only while records arrive, so by default missing data is healthy.
+        ``suffix`` replaces ``what`` at the end of the alarm's name.
         """
-        name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{what}"
+        name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{suffix or what}"
         self._names.claim(name, self)
         alarm = self.by_name[what] = cloudwatch.Alarm(
             self,
@@ -179,7 +186,15 @@ class AlarmGroup(Construct):
             alarm.add_alarm_action(actions.SnsAction(self._props.topic))
             alarm.add_ok_action(actions.SnsAction(self._props.topic))
 
-    def silent(self, what: str, metric: cloudwatch.Metric, minutes: int, reason: str) -> None:
+    def silent(
+        self,
+        what: str,
+        metric: cloudwatch.Metric,
+        minutes: int,
+        reason: str,
+        *,
+        suffix: str | None = None,
+    ) -> None:
         """Adds an alarm that fires when a ``SampleCount`` metric has no data for ``minutes``."""
         periods = minutes
         if minutes > MAX_WINDOW_MIN:
@@ -192,6 +207,7 @@ class AlarmGroup(Construct):
             minutes=(periods, periods),
             missing=cloudwatch.TreatMissingData.BREACHING,
             comparison=cloudwatch.ComparisonOperator.LESS_THAN_THRESHOLD,
+            suffix=suffix,
         )
         warm_up = cloudwatch.CfnAlarm.WarmUpConfigurationProperty(
             warm_up_period_duration_in_minutes=WARM_UP_MIN
@@ -223,12 +239,13 @@ class AlarmGroup(Construct):
             minutes=(3, window),
         )
 
-    def _parking(self, maximum_of: Callable[[str], cloudwatch.Metric]) -> None:
+    def _parking(self, maximum_of: Callable[[str], cloudwatch.Metric], lot_options: str) -> None:
         keys, age_s = self._props.parked_keys_threshold, self._props.parked_after_s
+        command = _command(f"parked {lot_options}")
         self.add(
             "parked",
             maximum_of("ParkedKeys"),
-            f"The number of parked keys is {keys} or more. Run `shardlane parked` to see the "
+            f"The number of parked keys is {keys} or more. Run {command} to see the "
             "errors, and check for a recent producer or handler release.",
             above=keys,
             comparison=cloudwatch.ComparisonOperator.GREATER_THAN_OR_EQUAL_TO_THRESHOLD,
@@ -237,7 +254,7 @@ class AlarmGroup(Construct):
         self.add(
             "parked-age",
             maximum_of("OldestParkedKeyAge"),
-            f"A key has been parked for more than {age_s} seconds. Run `shardlane parked` to see "
+            f"A key has been parked for more than {age_s} seconds. Run {command} to see "
             "the error, fix the handler or the record, then redrive.",
             above=age_s,
             missing=NO_DATA_CHANGES_NOTHING,
@@ -246,7 +263,7 @@ class AlarmGroup(Construct):
             "resting",
             maximum_of("RestingKeys"),
             "A parked key has been failing for 24 hours and is now retried only once a day. Run "
-            "`shardlane parked` to see the error, fix the handler or the record, then redrive.",
+            f"{command} to see the error, fix the handler or the record, then redrive.",
             missing=NO_DATA_CHANGES_NOTHING,
         )
 
@@ -268,6 +285,7 @@ class ConsumerAlarms(AlarmGroup):
 
     Attributes:
         by_name (dict[str, cloudwatch.Alarm]): The alarms by their short names, such as `failed`.
+            During a pause, `dead` is the alarm whose name ends in `paused`.
 
     Example:
         ```python
@@ -292,7 +310,10 @@ class ConsumerAlarms(AlarmGroup):
             self._function_failures()
             self._lag("iterator-age", watched.iterator_age(), watched.timeout_s or 0)
             if watched.parks:
-                self._parking(lambda metric: watched.of_processor(metric, statistic="Maximum"))
+                self._parking(
+                    lambda metric: watched.of_processor(metric, statistic="Maximum"),
+                    f"--function {watched.function_name.removesuffix(':$LATEST')}",
+                )
         if watched.schedule_name is not None:
             self._schedule(watched.schedule_name, watched.redrive_every_min)
         if watched.pause is not None:
@@ -309,7 +330,7 @@ class ConsumerAlarms(AlarmGroup):
             "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is "
             "blocked while Lambda retries its batch, and a record that hangs costs at least two "
             "timeouts. If FailedRecords is 0, batches may be too large for the function's timeout. "
-            "Run `shardlane stuck` to find the cause.",
+            f"Run {_command('stuck')} to find the cause.",
             minutes=(3, 5),
         )
         self.add(
@@ -352,7 +373,11 @@ class ConsumerAlarms(AlarmGroup):
         )
 
     def _paused(self, pause: Pause) -> None:
-        """Delays ``dead``. Unlike the usual one, this alarm must exist in every account."""
+        """Takes the place of ``dead``, in every account.
+
+        A warm-up applies only to a new alarm. With another name here, a resume creates ``dead``
+        again, so that it does not fire on the empty minutes of the pause.
+        """
         watched, hours = self._watched, self._props.retention_hours
         reads = watched.of_mapping("PolledEventCount", statistic="SampleCount")
         if watched.stream_consumer_name is not None and self._is_in_stream_account():
@@ -364,6 +389,7 @@ class ConsumerAlarms(AlarmGroup):
             minutes,
             f"The consumer is paused and has not read the stream for {in_words(60 * minutes)}. "
             f"{pause.describe_limit(hours)} Resume it, or raise that limit now.",
+            suffix="paused",
         )
 
     def _is_in_stream_account(self) -> bool:
@@ -483,6 +509,7 @@ class WorkerAlarms(AlarmGroup):
         stream_name: str,
         application: str,
         props: AlarmProps,
+        parking_table: str = "TABLE",
     ) -> None:
         subject = application if props.name_prefix == "" else "worker"
         super().__init__(scope, construct_id, subject, props)
@@ -497,7 +524,7 @@ class WorkerAlarms(AlarmGroup):
             f"No worker has published metrics for {props.silent_after_min} minutes.",
         )
         self._lag("late", metric("Lag"))
-        self._parking(metric)
+        self._parking(metric, f"--table {parking_table} --consumer {application}")
         self.add(
             "stalled",
             metric("StalledShards"),

@@ -40,9 +40,9 @@ class SectionedDashboard(Construct):
         self.dashboard = cloudwatch.Dashboard(self, "Dashboard", dashboard_name=name)
         # A reference to a conditional alarm fails the deployment when its condition is false.
         shown = [
-            alarm
+            self._by_name_if_exported(alarm) if what == "dead" else alarm
             for group in alarms
-            for alarm in group.by_name.values()
+            for what, alarm in group.by_name.items()
             if cast(cloudwatch.CfnAlarm, alarm.node.default_child).cfn_options.condition is None
         ]
         if shown:
@@ -53,10 +53,24 @@ class SectionedDashboard(Construct):
                 )
             )
 
+    def _by_name_if_exported(self, alarm: cloudwatch.Alarm) -> cloudwatch.IAlarm:
+        """A pause renames the alarm, which fails while another stack imports its ARN."""
+        owner = _top_level_stack(alarm)
+        if owner is _top_level_stack(self) or owner.environment != Stack.of(self).environment:
+            return alarm
+        owner.export_value(alarm.alarm_arn)  # The dashboard of an earlier release imports it.
+        name = cast(cloudwatch.CfnAlarm, alarm.node.default_child).alarm_name
+        return cloudwatch.Alarm.from_alarm_name(self, alarm.node.addr, str(name))
+
     def _section(self, title: str, *graphs: cloudwatch.GraphWidget) -> None:
         heading = cloudwatch.TextWidget(markdown=f"## {title}", width=WIDTH, height=1)
         self.dashboard.add_widgets(heading)
         self.dashboard.add_widgets(*graphs)
+
+
+def _top_level_stack(construct: Construct) -> Stack:
+    stack = Stack.of(construct)
+    return _top_level_stack(stack.nested_stack_parent) if stack.nested_stack_parent else stack
 
 
 class ConsumerDashboard(SectionedDashboard):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 MAX_FILTERS = 5
@@ -35,9 +36,29 @@ def pattern_texts(filters: object) -> tuple[str, ...]:
     return tuple(map(_pattern_text, filters))
 
 
-def reads_data(patterns: Iterable[Any]) -> bool:
-    """Whether one of the results of ``pattern_texts`` refers to the payload."""
-    return any("data" in _fields(json.loads(each)) for each in patterns)
+def filter_warnings(patterns: Iterable[Any]) -> Iterator[tuple[str, str]]:
+    """Yields the ID and the text of each warning about a mapping's resolved patterns."""
+    fields: set[str] = set()
+    for text in patterns:
+        # Nothing has validated the patterns of an adopted mapping, and they can contain tokens.
+        with suppress(TypeError, ValueError, AttributeError):
+            fields.update(_fields(json.loads(text)))
+    if others := sorted(fields - {"data"}):
+        yield (
+            "shardlane:unsupported-filter",
+            f"A filter pattern refers to {', '.join(others)}. Lambda supports Kinesis filters only "
+            "on `data`, so a pattern on another field can discard every record, and no alarm "
+            f"reports it. Put the fields of the payload under `data`, as in {_EXAMPLE}, or filter "
+            "in the handler.",
+        )
+    if "data" in fields:
+        yield (
+            "shardlane:data-filter",
+            "A filter pattern on `data` discards every record that is not JSON, including "
+            "compressed records, malformed records and, without enhanced fan-out, KPL aggregates. "
+            "They are not parked, and no alarm reports them. If your producers send only plain "
+            "JSON, acknowledge this warning. Otherwise, filter in the handler.",
+        )
 
 
 def _pattern_text(given: Any) -> str:
@@ -60,7 +81,7 @@ def _pattern_text(given: Any) -> str:
     for name in _fields(pattern):
         if name not in RECORD_FIELDS:
             raise ValueError(
-                f"must refer to fields of a Kinesis record, such as partitionKey, got {name!r}. "
+                f"must refer to fields of a Kinesis record, got {name!r}. "
                 f'Put the fields of the payload under "data", as in {_EXAMPLE}.'
             )
     return text

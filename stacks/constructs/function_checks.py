@@ -9,7 +9,6 @@ from typing import Any
 from aws_cdk import Stack, Token
 from aws_cdk import aws_lambda as lambda_
 
-from .event_filters import reads_data
 from .mapping_props import ENDLESS_AGE_S, MIN_RECOMMENDED_PARK_RETRIES, MappingProps, Policy
 from .stream_source import StreamSource
 
@@ -49,7 +48,7 @@ def warnings_about(
     """Yields the ID and the text of each warning."""
     yield from _limit_warnings(function, props)
     yield from _function_warnings(function)
-    yield from _record_warnings(props, source)
+    yield from _record_warnings(source)
 
 
 def _limit_warnings(function: lambda_.IFunction, props: MappingProps) -> Iterator[tuple[str, str]]:
@@ -105,15 +104,7 @@ def _function_warnings(function: lambda_.IFunction) -> Iterator[tuple[str, str]]
         )
 
 
-def _record_warnings(props: MappingProps, source: StreamSource) -> Iterator[tuple[str, str]]:
-    if reads_data(props.filters or ()):
-        yield (
-            "shardlane:data-filter",
-            "A filter pattern on `data` discards every record that is not JSON, including KPL "
-            "aggregates, compressed records and malformed records. They are not parked, and no "
-            "alarm reports them. If your producers send only plain JSON, acknowledge this warning. "
-            "Otherwise, filter in the handler.",
-        )
+def _record_warnings(source: StreamSource) -> Iterator[tuple[str, str]]:
     if (source.max_record_kib or 0) > MAX_RECORD_KIB:
         yield (
             "shardlane:large-records",

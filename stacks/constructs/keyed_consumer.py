@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import cast
 
 from aws_cdk import Annotations, Stack
@@ -14,6 +15,7 @@ from constructs import Construct
 
 from .adoption import adopt
 from .alarms import AlarmProps, ConsumerAlarms
+from .event_filters import filter_warnings
 from .function_checks import check_target, timeout_s_of, warnings_about
 from .mapping_props import ENDLESS_AGE_S, MappingProps
 from .metrics import Watched
@@ -53,7 +55,8 @@ class KeyedConsumer(Construct):
         redrive_every_min: The minutes between scheduled redrives, from 1 to 1,440.
         paused: `True` disables the mapping and the function's redrives. The position and the lot
             are kept, and synthesis states how long the pause can last. Deploy `False` to resume.
-            If you omit it, deployments leave the mapping's state as it is.
+            If you omit it, deployments leave the mapping's state as it is, so pass `False` from
+            the start if reverting a pause should resume the mapping.
 
     Attributes:
         mapping (lambda_.EventSourceMapping): The event source mapping.
@@ -131,11 +134,12 @@ class KeyedConsumer(Construct):
         if isinstance(function, lambda_.Function):
             for name, value in self.environment.items():
                 function.add_environment(name, value)
-        for warning_id, text in warnings_about(function, self.props, self.source):
+        for warning_id, text in (
+            *warnings_about(function, self.props, self.source),
+            *filter_warnings(_patterns_of(resource)),
+            *_pause_warnings(self.watched.pause, alarms, resource.starting_position),
+        ):
             Annotations.of(self).add_warning_v2(warning_id, text)
-        if self.watched.pause is not None:
-            text = _pause_warning(self.watched.pause, alarms)
-            Annotations.of(self).add_warning_v2("shardlane:paused", text)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -235,18 +239,38 @@ def _set_state(resource: lambda_.CfnEventSourceMapping, paused: bool | None) -> 
         resource.enabled = True
 
 
-def _pause_warning(pause: Pause, alarms: AlarmProps | None) -> str:
+def _patterns_of(resource: lambda_.CfnEventSourceMapping) -> list[object]:
+    """Includes the patterns that an adopted mapping keeps."""
+    criteria = Stack.of(resource).resolve(resource.filter_criteria) or {}
+    return [each.get("pattern") for each in criteria.get("filters", ()) if isinstance(each, dict)]
+
+
+def _pause_warnings(
+    pause: Pause | None, alarms: AlarmProps | None, starting_position: str | None
+) -> Iterator[tuple[str, str]]:
+    if pause is None:
+        return
     hours = (alarms or AlarmProps()).retention_hours
     alarm = (
-        f"The dead alarm fires after {in_words(60 * pause.alarm_after_min(hours))}."
+        f"The paused alarm fires after {in_words(60 * pause.alarm_after_min(hours))}."
         if alarms
         else "This construct has no alarms, so only a separate ConsumerAlarms reports a long pause."
     )
-    return (
+    yield (
+        "shardlane:paused",
         "The consumer is paused: its mapping and all redrives of its function are disabled. "
         f"{pause.describe_limit(hours)} Resume before then, and earlier if the consumer was "
-        f"already behind. {alarm} To resume, set paused to false instead of removing the setting."
+        f"already behind. {alarm} To resume, set paused to false. Removing the setting does not "
+        "resume the mapping, and neither does reverting the commit that added it.",
     )
+    if starting_position == "LATEST":
+        yield (
+            "shardlane:paused-at-latest",
+            "The paused mapping starts at LATEST. A shard from which it has not yet processed a "
+            "record has no position to keep, so Lambda can skip the records that arrive there "
+            "during the pause. Pause it only if every shard has delivered a record, or if those "
+            "records are not needed.",
+        )
 
 
 def _own_lot(scope: Construct, consumer: str) -> LotPart:

@@ -18,7 +18,9 @@ PARK_RETRIES = 2_000
 MIN_RECOMMENDED_PARK_RETRIES = 250
 """Enough for a one-hour outage."""
 MIN_PARK_RETRIES = 100
+"""With fewer, an outage of about 25 minutes discards records."""
 BOUNDED_RETRIES = 10
+"""Enough for a shard to advance after timeouts."""
 BOUNDED_AGE_S = 3_600
 
 
@@ -80,8 +82,8 @@ class MappingProps(MappingSettings):
         starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`.
             CloudFormation cannot change it on an existing mapping.
         starting_timestamp_s (int): The start time for `AT_TIMESTAMP`, in Unix seconds.
-        retry_attempts (int): With `PARK`, 100 to 10,000 (default 2,000; a warning below 250).
-            Otherwise 0 to 10,000 (default 10; a warning below 2).
+        retry_attempts (int): Up to 10,000. Default: 2,000 with `PARK`, otherwise 10. The CDK
+            guide gives the lower limits of each policy.
         max_record_age_s (int): With `PARK`, -1 (unlimited). Otherwise 60 to 604,800
             (default 3,600).
         bisect_on_error (bool): Whether Lambda splits a failed batch. This isolates a record that
@@ -112,7 +114,8 @@ class MappingProps(MappingSettings):
         if parks and self.retries < MIN_PARK_RETRIES:
             raise ValueError(
                 f"retry_attempts must be an integer from {MIN_PARK_RETRIES} to 10000 with policy "
-                f"park, got {self.retries}"
+                f"park, got {self.retries}. With fewer, a short outage makes Lambda discard "
+                f"records. Use at least {MIN_RECOMMENDED_PARK_RETRIES}, which last for an hour."
             )
         if not parks and self.age_s < 60:
             raise ValueError(

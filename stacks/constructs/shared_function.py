@@ -95,7 +95,8 @@ def _warn_if_overridden(member: Member, last: Member) -> None:
             "shardlane:unused-lot",
             f"The parking lot {_describe(member.part)} is not used, because {cause}. Both streams "
             f"use {_describe(last.part)}. Records in the unused lot are not redriven, newer "
-            "records overtake them, and its alarms get no data. Check it with `shardlane parked`, "
+            "records overtake them, and its alarms get no data. Check it with "
+            f"`shardlane parked --table TABLE --consumer {member.part.consumer}`, "
             f"then pass the `part` of {last.construct.node.id} as this construct's `consumer`.",
         )
     if member.props.policy is not last.props.policy:
@@ -116,7 +117,8 @@ def _warn_if_different(member: Member, other: Member) -> None:
             f"Only one of the parking lots {_describe(member.part)} and {_describe(other.part)} "
             f"is used, because {cause}. Records in the lot that the function's variables do not "
             "name are not redriven, and newer records overtake them. Check that lot with "
-            "`shardlane parked`, then give both consumers the `part` that is in use.",
+            "`shardlane parked --table TABLE --consumer ID`, then give both consumers the `part` "
+            "that is in use.",
         )
     if member.props.policy is not other.props.policy:
         warn(

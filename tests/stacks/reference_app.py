@@ -17,6 +17,7 @@ FOREIGN_FAN_OUT_ARN = FAN_OUT_ARN.replace(ACCOUNT, OTHER_ACCOUNT)
 TOPIC_ARN = f"arn:aws:sns:{REGION}:{ACCOUNT}:my-topic"
 KEY_ARN = f"arn:aws:kms:{REGION}:{ACCOUNT}:key/1234abcd-12ab-34cd-56ef-1234567890ab"
 FILTERS = ['{"data":{"type":["order"]}}', '{"partitionKey":[{"prefix":"eu-"}]}']
+UNSUPPORTED = {"$or": [{"eventName": ["INSERT"]}, {"$or": [{"awsRegion": ["eu"]}]}]}
 TUNED_MAPPING = {
     "batch_size": 250,
     "batching_window_s": 2,
@@ -42,7 +43,8 @@ def synthesize(folder):
         mapping=TUNED_MAPPING,
         alarms={"lag_window_min": 21},
     )
-    _stack(app, "paused", fan_out_arn=FAN_OUT_ARN, mapping={}, paused=True)
+    latest = {"starting_position": "LATEST", "retry_attempts": 100}
+    _stack(app, "paused", fan_out_arn=FAN_OUT_ARN, mapping=latest, paused=True)
     _stack(
         app,
         "waiting",
@@ -51,7 +53,7 @@ def synthesize(folder):
         alarms={"retention_hours": 168},
         paused=True,
     )
-    _stack(app, "aging", mapping={"policy": "drop"}, paused=True)
+    _stack(app, "aging", mapping={"policy": "drop", "filters": [UNSUPPORTED]}, paused=True)
     app.synth()
     return folder
 

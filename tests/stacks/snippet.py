@@ -19,6 +19,8 @@ LOGICAL_IDS = {
 }
 ARN = "arn:${AWS::Partition}:%s:${AWS::Region}:${AWS::AccountId}:%s"
 PLACEHOLDERS = {
+    f"--function {app.FUNCTION}": "--function ${Target}",
+    f"{app.CONSUMER}-dead": "${Consumer}-${DeadOrPaused}",
     app.FAN_OUT_ARN: "${StreamConsumerArn}",
     app.STREAM_ARN: "${StreamArn}",
     app.FUNCTION_ARN: ARN % ("lambda", "function:${Target}"),
@@ -50,6 +52,7 @@ def _part(index, separator, value):
 
 
 DERIVED = {
+    "DeadOrPaused": _if("IsPaused", "paused", "dead"),
     "Target": _if(
         "HasAlias", {"Fn::Sub": "${FunctionName}:${FunctionAlias}"}, {"Ref": "FunctionName"}
     ),

@@ -41,20 +41,22 @@ Parameters:
     Default: 'false'
     AllowedValues: ['true', 'false']
     Description: Disables the mapping and the redrives, and keeps the position and the parked
-      records. Unread records expire after the stream's retention period.
+      records. Unread records expire after the stream's retention period. With LATEST, a shard that
+      has not yet delivered a record has no position, and its records can be skipped.
   PauseAlarmHours:
     Type: Number
     Default: 12
     MinValue: 12
     MaxValue: 168
-    Description: Half of the stream's retention period. In a pause, the dead alarm fires then.
+    Description: Half of the stream's retention period. The paused alarm fires then.
   FilterPattern1:
     Type: String
     Default: ''
     MaxLength: 4096
     Description: An event filter, as JSON. Lambda discards each record that matches no pattern. A
-      pattern on data also discards every record that is not JSON, including KPL aggregates,
-      compressed records and malformed records.
+      pattern on data also discards every record that is not JSON, including compressed records,
+      malformed records and, without enhanced fan-out, KPL aggregates. A pattern on another field is
+      not supported and can discard every record.
   FilterPattern2: {Type: String, Default: '', MaxLength: 4096}
   FilterPattern3: {Type: String, Default: '', MaxLength: 4096}
   FilterPattern4: {Type: String, Default: '', MaxLength: 4096}
@@ -67,7 +69,12 @@ Parameters:
     Description: Also set this as the function's REDRIVE_BATCH_SIZE
   MaximumBatchingWindowInSeconds: {Type: Number, Default: 0, MinValue: 0, MaxValue: 300}
   ParallelizationFactor: {Type: Number, Default: 1, MinValue: 1, MaxValue: 10}
-  MaximumRetryAttempts: {Type: Number, Default: 2000, MinValue: 100, MaxValue: 10000}
+  MaximumRetryAttempts:
+    Type: Number
+    Default: 2000
+    MinValue: 100
+    MaxValue: 10000
+    Description: With fewer than 250, Lambda can discard records in an outage of less than an hour
   StartingPosition:
     Type: String
     Default: TRIM_HORIZON
@@ -136,5 +143,5 @@ Outputs:
   PauseLimit:
     Condition: IsPaused
     Value: !Sub The consumer is paused. Unread records expire after the stream's retention period,
-      which is assumed to be twice ${PauseAlarmHours} hours. The dead alarm fires after
+      which is assumed to be twice ${PauseAlarmHours} hours. The paused alarm fires after
       ${PauseAlarmHours} hours.

@@ -176,7 +176,7 @@ def test_every_alarm_has_a_section_of_the_runbook() -> None:
         re.findall(r"^## `([a-z-]+)`\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
     )
     expected = {re.sub("^(lambda-standard|lambda-efo|stream)-", "", name) for name in ALARMS}
-    expected |= WORKER_ALARMS
+    expected |= WORKER_ALARMS | {"paused"}
     assert set(sections) == expected
     for name, text in sections.items():
         for part in ("**Meaning.**", "**Diagnosis.**", "**Resolution.**"):

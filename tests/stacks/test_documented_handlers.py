@@ -21,6 +21,7 @@ from tests.shardlane.consumer.processes.local_services import local_services
 from tests.stacks import test_example, test_other_tools
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.reference_app import STREAM_ARN
+from tests.stacks.test_printed_commands import resolver_of
 from tools.check_terraform import RECORDING
 
 QUICK_START = ROOT / "docs/getting-started/lambda.md"
@@ -115,7 +116,21 @@ def test_the_quick_start_shows_its_alarm(quick_start):
     name = re.search(r"the alarm `(\S+)`", QUICK_START.read_text("utf-8"))[1]
     alarm = CloudAssembly(quick_start).one("AWS::CloudWatch::Alarm", AlarmName=name)
     *_, description = shown("text")
-    assert alarm.properties["AlarmDescription"].split() == description.split()
+    resolver, stack = resolver_of(CloudAssembly(quick_start))
+    text = resolver.resolve(stack, alarm.properties["AlarmDescription"])
+    assert text.split() == description.split()
+
+
+def test_the_quick_start_deletes_everything_that_its_stack_retains(quick_start):
+    retained = [
+        each.type
+        for each in CloudAssembly(quick_start).resources
+        if each.body.get("DeletionPolicy", "Delete") != "Delete"
+    ]
+    deleted = re.findall(r"(?m)^aws (\w+) delete-([\w-]+)", QUICK_START.read_text("utf-8"))
+    assert sorted(each.lower() for each in retained) == sorted(
+        f"aws::{service}::{kind.replace('-', '')}" for service, kind in deleted
+    )
 
 
 def test_the_quick_start_shows_the_real_failure_and_repair(quick_start, deploy, capsys, caplog):

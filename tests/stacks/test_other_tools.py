@@ -15,6 +15,7 @@ from stacks.synth import ROOT
 from tests.stacks import reference_app as app
 from tests.stacks import snippet
 from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.test_construct_checks import warnings_of
 from tests.support.releases import RELEASES, checkout
 from tools.check_terraform import RECORDING, VARIANTS, source_digest
 
@@ -45,7 +46,12 @@ PARAMETERS = {
         "FilterPattern2": app.FILTERS[0],
         "FilterPattern5": app.FILTERS[1],
     },
-    "paused": {"StreamConsumerArn": app.FAN_OUT_ARN, "Paused": "true"},
+    "paused": {
+        "StreamConsumerArn": app.FAN_OUT_ARN,
+        "Paused": "true",
+        "StartingPosition": "LATEST",
+        "MaximumRetryAttempts": 100,
+    },
     "waiting": {
         "StreamArn": app.FOREIGN_STREAM_ARN,
         "StreamConsumerArn": app.FOREIGN_FAN_OUT_ARN,
@@ -56,8 +62,13 @@ PARAMETERS = {
 
 
 @pytest.fixture(scope="module")
-def templates(tmp_path_factory):
-    return CloudAssembly(app.synthesize(tmp_path_factory.mktemp("reference"))).templates
+def assembly(tmp_path_factory):
+    return CloudAssembly(app.synthesize(tmp_path_factory.mktemp("reference")))
+
+
+@pytest.fixture(scope="module")
+def templates(assembly):
+    return assembly.templates
 
 
 def load(path, root=ROOT):
@@ -246,7 +257,7 @@ def test_terraform_has_the_same_alarms(both):
     expected = {}
     for alarm in (as_arguments(each) for each in construct.values() if "AlarmName" in each):
         dimensions = {each["Name"]: each["Value"] for each in alarm.pop("dimensions")}
-        alarm.pop("warm_up_configuration", None)  # The provider does not have this setting.
+        alarm.pop("warm_up_configuration", None)  # Earlier providers reject this setting.
         # A plan does not know the UUID. tools/check_terraform.py checks it after an apply.
         if "EventSourceMappingUUID" not in dimensions:
             alarm["dimensions"] = dimensions
@@ -259,9 +270,22 @@ def test_terraform_warns_unless_a_warning_is_acknowledged():
     assert {each.removeprefix("module.").replace(".check.", " ") for each in warnings} == {
         *(f"{name} no_alarm_actions" for name in ("polled", "pushed", "stopping", "aging")),
         *("paused paused", "aging paused", "aging small_function", "tuned data_filter"),
+        *("paused paused_at_latest", "paused few_retries"),
+        *("tuned unsupported_filter", "aging unsupported_filter"),
     }
     assert "retention period of 24 hours" in warnings["module.paused.check.paused"]
     assert "maximum record age of 1 hour" in warnings["module.aging.check.paused"]
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_terraform_has_the_constructs_warnings_about_the_mapping(assembly, name):
+    """Both texts are the same up to the sentence on how to acknowledge the warning."""
+    planned = json.loads(RECORDING.read_text("utf-8"))["warnings"]
+    for what in ("data-filter", "unsupported-filter", "paused-at-latest", "few-retries"):
+        ours = [each for each in warnings_of(assembly, name) if f"shardlane:{what}]" in each]
+        theirs = planned.get(f"module.{name}.check.{what.replace('-', '_')}")
+        assert len(ours) == bool(theirs)
+        assert not theirs or ours[0].startswith(theirs.partition(" If your producers")[0])
 
 
 def test_terraform_has_the_same_table_and_queue(both):

@@ -10,7 +10,7 @@ from aws_cdk.aws_lambda_event_sources import KinesisEventSource
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
-from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps
+from stacks.constructs import AlarmProps, ConsumerDashboard, KeyedConsumer, MappingProps
 from stacks.settings import stage_settings
 from stacks.synth import SettingsError
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
@@ -48,6 +48,7 @@ def made(tmp_path_factory):
         "resumed": {"paused": False, "alarms": None, "mapping": {"filters": [EUROPE]}},
         "filtered": {"alarms": None, "mapping": {"filters": [EUROPE, {"$or": [ORDERS, EUROPE]}]}},
         "kept": {"paused": False, "alarms": None, "original": kept},
+        "latest": {"paused": True, "alarms": None, "original": {}},
         "cleared": {"alarms": None, "original": kept, "mapping": {"filters": []}},
     }.items():
         connect(Stack(app, name), **arguments)
@@ -57,6 +58,8 @@ def made(tmp_path_factory):
             stack, "Efo", FOREIGN_FAN_OUT_ARN
         )
         connect(stack, source=source, paused=True, alarms=AlarmProps(retention_hours=48))
+    watched = connect(Stack(app, "watched"), paused=True)
+    ConsumerDashboard(Stack(app, "monitoring"), "Dashboard", consumer=watched)
     function = new_function(stack := Stack(app, "shared"))
     first = connect(stack, function=function, alarms=None, paused=True)
     arguments = {"function": function, "consumer": first.part, "alarms": None}
@@ -102,7 +105,7 @@ def test_synthesis_states_the_limit_and_an_alarm_fires_at_half_of_it(
 ):
     (warning,) = (each for each in warnings_of(made, name) if "paused" in each)
     assert limit in warning
-    assert f"The dead alarm fires after {alarm}." in warning
+    assert f"The paused alarm fires after {alarm}." in warning
     dead = made.stack(name).one(ALARM, TreatMissingData="breaching")
     assert "Condition" not in dead.body
     assert limit in dead.properties["AlarmDescription"]
@@ -130,14 +133,36 @@ def test_a_stage_pauses_and_filters_one_consumer_in_place(synthesized, layout):
     after = synthesized({"layout": layout}, **changes)
     for name in before.templates:
         pair = before.stack(name), after.stack(name)
-        assert replaced(*pair) == conflicts(*pair) == []
+        assert conflicts(*pair) == conflicts(*reversed(pair)) == []
+    # A resume creates `dead` again, so its warm-up covers the empty minutes of the pause.
+    (dead,), (paused,) = (
+        [
+            each.properties
+            for name in before.templates
+            for each in replaced(old.stack(name), new.stack(name))
+        ]
+        for old, new in ((before, after), (after, before))
+    )
+    assert dead["AlarmName"].removesuffix("dead") + "paused" == paused["AlarmName"]
+    assert dead["WarmUpConfiguration"] == {"WarmUpPeriodDurationInMinutes": 15}
+    assert paused["EvaluationPeriods"] == 12 * 60
     template = read_assembly(after.folder)
     standard, efo = sorted(template.mappings, key=lambda each: each.kind, reverse=True)
     assert (standard.enabled, efo.enabled) == (True, False)
     assert [each.function for each in template.schedules] == [standard.function]
     assert [json.loads(each) for each in standard.config.filters] == [ORDERS]
-    dead = after.one(ALARM, MetricName="SubscribeToShard.Success").properties
-    assert dead["EvaluationPeriods"] == 12 * 60
+
+
+def test_a_dashboard_in_another_stack_does_not_import_the_alarm_that_a_pause_renames(made):
+    imports = json.dumps(made.templates["monitoring"])
+    assert "watched-billing-paused" in imports
+    assert "Alarmsdead" not in imports
+    assert "Alarmsdead" in json.dumps(made.templates["watched"]["Outputs"]), "0.5 imports it"
+
+
+def test_a_pause_at_latest_gets_a_warning(made):
+    assert "can skip the records that arrive" in warnings_of(made, "latest")[-1]
+    assert not any("LATEST" in each for each in warnings_of(made, "day"))
 
 
 def test_paused_must_be_a_boolean():
@@ -159,10 +184,12 @@ def test_filters_reach_the_mapping_and_an_adopted_one_keeps_its_own(made, name, 
     assert (criteria and [json.loads(each["Pattern"]) for each in criteria["Filters"]]) == expected
 
 
-def test_only_a_pattern_on_data_gets_a_warning(made):
-    (warning,) = warnings_of(made, "filtered")
-    assert "discards every record that is not JSON" in warning
-    assert warnings_of(made, "resumed") == []
+def test_new_and_adopted_patterns_get_warnings(made):
+    unsupported, on_data = warnings_of(made, "filtered")
+    assert "refers to partitionKey. Lambda supports Kinesis filters only on `data`" in unsupported
+    assert "discards every record that is not JSON" in on_data
+    assert warnings_of(made, "resumed") == warnings_of(made, "kept") == [unsupported]
+    assert warnings_of(made, "cleared") == []
 
 
 def test_a_pattern_is_a_dictionary_json_or_a_cdk_filter():

@@ -72,6 +72,8 @@ module "paused" {
   stream_arn            = local.stream_arn
   stream_consumer       = { name = "my-efo", arn = "${local.stream_arn}/consumer/my-efo:1780000000" }
   paused                = true
+  starting_position     = "LATEST"
+  retry_attempts        = 100
   alarm_topic_arns      = []
   acknowledged_warnings = ["no-alarm-actions"]
 }
@@ -97,6 +99,7 @@ module "aging" {
   function         = merge(local.function, { timeout = 3, memory_size = 128 })
   stream_arn       = local.stream_arn
   policy           = "drop"
+  filters          = [jsonencode({ "$or" = [{ eventName = ["INSERT"] }, { "$or" = [{ awsRegion = ["eu"] }] }] })]
   paused           = true
   alarm_topic_arns = []
 }

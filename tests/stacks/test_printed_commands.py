@@ -1,0 +1,108 @@
+"""Each command in an alarm, a log line or an error runs as printed, or shows its placeholders."""
+
+import ast
+import json
+import re
+import shlex
+
+import pytest
+
+from shardlane_cli.main import parser
+from shardlane_lab.aws.assembly import Stack
+from shardlane_lab.aws.intrinsics import Resolver
+from tests.e2e.docs.blocks import ROOT
+from tests.e2e.docs.commands import check
+from tests.stacks.reference_app import ACCOUNT, FUNCTION, REGION
+from tests.stacks.test_other_tools import REQUIRED, TEMPLATE, deployed, load
+from tools.check_terraform import RECORDING
+
+COMMAND = re.compile(r"`(shardlane(?:-lab)? [^`]+)`")
+SOURCES = ("layers/shardlane", "cli", "lab/shardlane_lab", "stacks", "functions")
+
+
+def check_complete(command):
+    """Also applies the rule that the parser cannot: a command must identify its parking lot."""
+    check(command)
+    program, *arguments = shlex.split(command)
+    if program == "shardlane":
+        given = vars(parser(arguments[0]).parse_args(arguments))
+        if "table" in given:
+            assert given["function"] or (given["table"] and given["consumer"]), command
+
+
+def messages(node):
+    """Yields the texts below a node, except docstrings and help, with VALUE for each field."""
+    match node:
+        case ast.Expr(ast.Constant()) | ast.keyword("help"):
+            pass
+        case ast.Assign([ast.Attribute(attr="description")]):
+            pass
+        case ast.Constant(str(text)):
+            yield text
+        case ast.JoinedStr(parts):
+            yield "".join(x.value if isinstance(x, ast.Constant) else "VALUE" for x in parts)
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from messages(child)
+
+
+def test_commands_in_log_lines_and_errors_are_complete():
+    texts = (x.read_text("utf-8") for folder in SOURCES for x in (ROOT / folder).rglob("*.py"))
+    commands = {
+        command
+        for text in texts
+        if COMMAND.search(text)
+        for message in messages(ast.parse(text))
+        for command in COMMAND.findall(message)
+        if command.split()[1] != "VALUE"  # The running command, or an alarm's.
+    }
+    assert "shardlane stuck" in commands
+    for each in commands:
+        check_complete(each)
+
+
+def alarm_commands(descriptions):
+    commands = {each for text in descriptions for each in COMMAND.findall(text)}
+    for each in commands:
+        check_complete(each)
+    return commands
+
+
+def resolver_of(assembly):
+    ((name, template),) = assembly.templates.items()
+    stack = Stack(name=name, template=template, assets={})
+    return Resolver([stack], REGION, ACCOUNT), stack
+
+
+def test_the_alarms_of_a_stage_name_their_function_or_table(otherwise):
+    resolver, stack = resolver_of(otherwise)
+
+    def names(kind):
+        return [resolver.name(stack, each.logical_id) for each in otherwise.of_type(kind)]
+
+    commands = alarm_commands(
+        resolver.resolve(stack, each.properties["AlarmDescription"])
+        for each in otherwise.of_type("AWS::CloudWatch::Alarm")
+    )
+    (table,) = (each for each in names("AWS::DynamoDB::Table") if "Leases" not in each)
+    expected = {
+        "stuck",
+        f"parked --table {table} --consumer {stack.name}-worker",
+        *(f"parked --function {each}" for each in names("AWS::Lambda::Function")),
+    }
+    assert commands == {f"shardlane {each} --region {REGION}" for each in expected}
+
+
+@pytest.mark.parametrize(("variant", "alias"), [("polled", ""), ("tuned", "live")])
+def test_the_alarms_of_the_template_and_the_module_name_their_function(variant, alias):
+    resources = deployed("app", load(TEMPLATE), **REQUIRED, FunctionAlias=alias).values()
+    planned = json.loads(RECORDING.read_text("utf-8"))["modules"][variant]
+    target = f"{FUNCTION}:{alias}" if alias else FUNCTION
+    expected = {
+        f"shardlane {x} --region {REGION}" for x in ("stuck", f"parked --function {target}")
+    }
+    for descriptions in (
+        [each.get("AlarmDescription", "") for each in resources],
+        [each["alarm_description"] for each in planned["aws_cloudwatch_metric_alarm"]],
+    ):
+        assert alarm_commands(descriptions) == expected
