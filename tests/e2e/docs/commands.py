@@ -4,6 +4,7 @@ import argparse
 import re
 import runpy
 import shlex
+import subprocess
 import sys
 import tomllib
 from contextlib import suppress
@@ -98,6 +99,12 @@ def _pip(arguments):
         assert extras is None or set(extras.split(",")) <= set(offered)
 
 
+def _uv(arguments):
+    """uv resolves nothing here, but it rejects an unknown option or platform."""
+    command = [ROOT / ".venv/bin/uv", *arguments, "--offline", "--help"]
+    subprocess.run(command, capture_output=True, check=True)
+
+
 class Parsed(BaseException):
     """Stops a script as soon as it has parsed its arguments."""
 
@@ -139,5 +146,5 @@ PROGRAMS = {
     "shardlane": lambda arguments: shardlane_parser(arguments[0]).parse_args(arguments),
     "shardlane-lab": lambda arguments: lab_parser().parse_args(arguments),
     "terraform": _terraform,
-    "uv": lambda arguments: _pip(arguments[1:]),
+    "uv": _uv,
 }
