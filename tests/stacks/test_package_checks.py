@@ -11,6 +11,7 @@ from aws_cdk import aws_lambda as lambda_
 from shardlane_lab.aws.assembly import synthesis_warnings
 from stacks.constructs import KeyedConsumer, ShardlaneLayer
 from stacks.constructs.extension_modules import foreign_modules
+from tests.e2e.docs.blocks import ROOT, blocks_of
 from tests.support.binaries import ARM, MACOS, WINDOWS, X86, write_files
 
 RIGHT = "db/_c.cpython-313-x86_64-linux-gnu.so"
@@ -45,6 +46,11 @@ def test_a_module_without_a_usable_build_is_found(tmp_path, files, expected, zip
     if zipped:
         asset = tmp_path / shutil.make_archive(str(asset), "zip", asset)
     assert list(foreign_modules([asset], "python3.13", "x86_64").values()) == expected
+
+
+def guide_block(language, text):
+    blocks = blocks_of(ROOT / "docs/guides/cdk.md", ROOT)
+    return next(each.text for each in blocks if each.language == language and text in each.text)
 
 
 @jsii.implements(IAspect)
@@ -85,6 +91,11 @@ def assembly(tmp_path_factory):
     consumer("Old", old)
     consumer("Arm", right, architecture=lambda_.Architecture.ARM_64)
     consumer("Nested", code(RIGHT), NestedStack(stack, "Inner"), layers=[foreign])
+    documented = Stack(app, "documented")
+    layer = write_files(folder / "dependencies", {f"python/{OLD}": X86})
+    documented.node.set_context("dependencies", str(layer))
+    names = {"stack": documented, "function": consumer("Guide", code(RIGHT), documented)}
+    exec(guide_block("python", '"Dependencies"'), names | {"aws_lambda": lambda_})
     Aspects.of(consumer("Late", right)).add(AddLayer(foreign))
 
     local = getattr(lambda_.Runtime, f"PYTHON_3_{sys.version_info.minor}")
@@ -108,10 +119,16 @@ def warnings(assembly, warning_id):
 
 def test_synthesis_warns_about_the_code_and_layers_of_a_consumer(assembly):
     found = warnings(assembly, "shardlane:extension-module")
-    assert set(found) == {"app/Old", "app/Arm", "app/Inner/Nested", "app/Late"}
+    assert set(found) == {"app/Old", "app/Arm", "app/Inner/Nested", "app/Late", "documented/Guide"}
     assert f"python3.13 on x86_64, but {OLD} was built for python3.11." in found["app/Old"]
     assert "--python-version 3.13 --python-platform aarch64-manylinux_2_34" in found["app/Arm"]
     assert f"python/{OLD}" in found["app/Late"]
+
+
+def test_the_warning_has_the_command_of_the_guide(assembly):
+    command = warnings(assembly, "shardlane:extension-module")["app/Old"].split("`")[1]
+    documented = " ".join(guide_block("sh", "--python-platform").replace("\\", "").split())
+    assert command.replace("FOLDER", "dependencies/python") in documented
 
 
 def test_synthesis_warns_about_bytecode_for_another_runtime(assembly):
