@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from aws_lambda_powertools import Logger
+
 
 def adapted(logger: Any) -> Any:
     """Return a logger that accepts the standard library's ``%`` arguments and ``extra``."""
     if logger is None:
         return logging.getLogger("shardlane")
-    return logger if isinstance(logger, logging.Logger) else _FormattingLogger(logger)
+    return logger if isinstance(logger, logging.Logger | Logger) else _FormattingLogger(logger)
 
 
 class _FormattingLogger:
