@@ -27,12 +27,15 @@ def handle(record):
 """
 
 
-def test_the_lambda_quick_start_passes(tmp_path):
+def test_the_lambda_quick_start_passes_with_a_second_module(tmp_path):
     blocks = blocks_of(ROOT / "docs/getting-started/lambda.md", ROOT)
     (tmp_path / "function").mkdir()
     for block in blocks:
-        if block.language == "python" and block.text.startswith("# "):
+        if block.language in ("python", "ini") and block.text.startswith("# "):
             (tmp_path / block.text.split()[1]).write_text(block.text, encoding="utf-8")
+    (tmp_path / "function/prices.py").touch()
+    with (tmp_path / "function/billing.py").open("a", encoding="utf-8") as handler:
+        handler.write("import prices\n")
     with (tmp_path / "conftest.py").open("a", encoding="utf-8") as conftest:
         conftest.write(IMPORT_EVERYTHING)
     pytest = (sys.executable, "-m", "pytest", "-p", "shardlane_lab.pytest_plugin")
