@@ -86,8 +86,9 @@ def test_the_page_is_the_committed_one(page: str) -> None:
     assert shown == GOLDEN.read_text(encoding="utf-8")
 
 
-def test_the_parking_result_is_beside_the_headline(page: str) -> None:
-    assert f'</h1>\n<p><a href="#poison">{poison_finding(poison_by_hand())}</a>' in page
+def test_the_parking_result_follows_the_headline(page: str) -> None:
+    link = f'<a href="#poison">{poison_finding(poison_by_hand())}</a>'
+    assert f'</h1>\n<p class="headline">{link}' in page
     assert re.findall(r'<section id="(\w+)"', page)[:2] == ["results", "poison"]
 
 
