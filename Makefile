@@ -40,7 +40,7 @@ quick: setup ## Run the tests of the library and its command, except the long on
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
   $(addprefix e2e/,operations whole_functions docs/test_bulk_sinks.py docs/test_demo.py \
-    docs/test_quick_start.py docs/test_worker_quick_start.py) \
+    docs/test_python_blocks.py docs/test_quick_start.py docs/test_worker_quick_start.py) \
   $(addprefix lab/,aws kinesis/contract mapping/test_local_stack.py verify cli/test_aws_run.py \
     cli/test_lab_command_run.py) \
   $(addprefix shardlane/batch/,recovery/test_processor_timeouts.py recovery/test_watchdog.py \
