@@ -9,6 +9,7 @@ import pytest
 
 from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.test_printed_commands import resolver_of
 
 ALARM = "AWS::CloudWatch::Alarm"
 # Dimensions under which the services publish (Lambda Developer Guide, "Types of metrics for Lambda
@@ -162,8 +163,10 @@ def test_only_alarms_for_silence_have_a_warm_up(otherwise):
 
 
 def test_every_alarm_says_whose_it_is_and_what_it_means(distinct: CloudAssembly) -> None:
+    resolver, stack = resolver_of(distinct)
     for alarm in distinct.of_type(ALARM):
-        whose, _, reason = alarm.properties["AlarmDescription"].partition(": ")
+        description = resolver.resolve(stack, alarm.properties["AlarmDescription"])
+        whose, _, reason = description.partition(": ")
         assert whose in ("lambda-standard", "lambda-efo", "stream")
         assert alarm.properties["AlarmName"].startswith(f"shardlane-test-{whose}-")
         assert reason[0].isupper()

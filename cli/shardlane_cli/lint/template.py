@@ -66,7 +66,7 @@ def template_of(document: Any, path: str, text: str) -> Template:
             ".serverless/cloudformation-template-update-stack.json"
         )
     elif "app" in fields or "artifacts" in fields:
-        problem += "; for a CDK app, run `cdk synth` and lint the cdk.out folder"
+        problem += "; for a CDK app, run `npx aws-cdk@latest synth` and lint the cdk.out folder"
     raise InputError(path, problem)
 
 

@@ -30,7 +30,7 @@ from shardlane_cli.redrive.journal import Journal
 
 _ACCEPTED = (
     "The function may have parked or dropped records that it accepted. "
-    "Check `shardlane parked` and its log."
+    "Check its log and `shardlane parked --function FUNCTION`."
 )
 MOST_RECORDS = 100_000
 """Between a batch's first and last number; a batch has 10,000, and filters leave gaps."""

@@ -149,7 +149,8 @@ def _assets(folder: Path, artifact_id: str) -> dict[str, Path]:
 def _read(path: Path) -> dict[str, Any]:
     if not path.is_file():
         raise TemplateError(
-            f"{path} is missing: {path.parent} is not a cloud assembly. Run `cdk synth` first."
+            f"{path} is missing: {path.parent} is not a cloud assembly. Run "
+            "`npx aws-cdk@latest synth` first."
         )
     try:
         values = read_json(path)

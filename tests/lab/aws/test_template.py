@@ -311,7 +311,7 @@ def test_a_parameter_that_the_service_refuses_is_named_with_its_resource(
 
 
 def test_a_folder_without_an_assembly_says_what_makes_one(tmp_path: Path) -> None:
-    with pytest.raises(TemplateError, match=r"manifest.json is missing: .*cdk synth"):
+    with pytest.raises(TemplateError, match=r"manifest.json is missing: .*aws-cdk@latest synth"):
         read_assembly(tmp_path)
 
 

@@ -32,7 +32,7 @@ _ONE_WORKER = (
 )
 _PARKED_BEHIND = (
     "%d of %d records were parked without a handler call, because their keys are already parked. "
-    "Run `shardlane parked` to see why. This is logged at most once a minute."
+    "Run `shardlane parked --function FUNCTION` to see why. This is logged at most once a minute."
 )
 _NEW_PROCESSOR = (
     "A new KeyedBatchProcessor was created for a handler that already had one. It does not know "
