@@ -1,6 +1,9 @@
 """Plays the traffic of a ``SinkIncident`` against the worker and the KCL adapter."""
 
 import asyncio
+import math
+import threading
+from collections import defaultdict
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -9,14 +12,17 @@ from shardlane import FailurePolicy, ParkingLot, PartialFailure
 from shardlane.consumer import by_key, workers
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore
+from shardlane_lab.incidents.environment import ExecutionEnvironment
 from shardlane_lab.incidents.scenarios import HOPELESS
+from shardlane_lab.kinesis.shard import hash_key
+from shardlane_lab.virtual_time import run_virtual
 from tests.shardlane.consumer.sim.stage import STREAM, play
-from tests.support.entries import SHARD
 from tests.support.ledger import Ledger
 from tests.support.packed import packed
-from tests.support.stepped_clock import SteppedClock
 
 CALL_S = 0.001
+MAX_PROCESSES = 4
+"""The worker processes that share the shards."""
 
 
 class Application:
@@ -77,54 +83,95 @@ def play_worker(incident, consumer, seed, **policy):
             if error is not None:
                 raise error
 
-        if consumer.bulk_size:
-            stage.start_batches(handle, on_failure=on_failure, size=consumer.bulk_size)
-        else:
-            stage.start(handle, workers(consumer.workers, by_key), on_failure=on_failure)
+        for _ in range(min(incident.shards, MAX_PROCESSES)):
+            if consumer.bulk_size:
+                stage.start_batches(handle, on_failure=on_failure, size=consumer.bulk_size)
+            else:
+                stage.start(handle, workers(consumer.workers, by_key), on_failure=on_failure)
         for keys in incident.traffic(seed):
-            parts = [(key, b"%d" % number) for key, number in app.write(keys, now_s())]
-            stage.call("PutRecord", PartitionKey="outer", Data=packed(parts))
+            for shard, records in _by_shard(app.write(keys, now_s()), incident.shards).items():
+                data = packed([(key, b"%d" % number) for key, number in records])
+                middle = str((2 * shard + 1 << 127) // incident.shards)
+                stage.call("PutRecord", PartitionKey="outer", ExplicitHashKey=middle, Data=data)
             await asyncio.sleep(1)
         return app.waits_s(now_s())
 
-    return app.ledger, *play(scene)
+    return app.ledger, *play(scene, shards=incident.shards)
+
+
+class Threads(threading.local):
+    """The clock of threads that take turns in virtual time. It also stands in for an event."""
+
+    async def run(self, function):
+        environment = ExecutionEnvironment(math.inf)
+
+        def target():
+            self.monotonic_s, self.wall_ms = environment.monotonic_s, environment.wall_ms
+            self.sleep_s = environment.sleep_s
+            function()
+
+        await environment.invoke(target)
+
+    def wait(self, seconds):
+        self.sleep_s(seconds)
+        return False
 
 
 def play_kcl(incident, consumer, seed, **policy):
-    """The handler is synchronous, and batches pause during a redrive."""
-    app, clock = Application(incident, seed), SteppedClock(0.0)
+    """Each shard has a synchronous handler, and a thread for its redrives."""
+    app, clock = Application(incident, seed), Threads()
+    on_failure = FailurePolicy.park(
+        ParkingLot(consumer="app", store=MemoryParkingStore()), **policy
+    )
+    engine = SimpleNamespace(checkpoint=lambda *position: None)
+    waiting = [[] for _ in range(incident.shards)]
 
     def handle(given):
-        delay_s, error = app.call(given, clock.now_s)
-        clock.now_s += delay_s
+        delay_s, error = app.call(given, clock.monotonic_s())
+        clock.sleep_s(delay_s)
         if error is not None:
             raise error
 
-    lot = ParkingLot(consumer="app", store=MemoryParkingStore())
-    processor = kcl.KeyedRecordProcessor(
-        STREAM,
-        handle,
-        write_metrics=lambda line: None,
-        on_failure=FailurePolicy.park(lot, **policy),
-        bulk_size=consumer.bulk_size,
-        clock=clock,
-        draw=Random(seed).random,
-    )
-    engine = SimpleNamespace(checkpoint=lambda *position: None)
-    waits = SimpleNamespace(wait=lambda seconds: bool(clock.sleep_s(seconds)))
-    records, redrive_s = [], kcl.REDRIVE_S
-    with patch.object(kcl, "_stopping", waits), patch.object(processor, "redrive_each_minute"):
-        processor.initialize(SimpleNamespace(shard_id=SHARD))
-        for second, keys in enumerate(incident.traffic(seed)):
-            records += [_kcl_record(*each) for each in app.write(keys, second)]
-            if clock.now_s <= second:
-                clock.now_s = second
+    async def consume(shard):
+        processor = kcl.KeyedRecordProcessor(
+            STREAM,
+            handle,
+            write_metrics=lambda line: None,
+            on_failure=on_failure,
+            bulk_size=consumer.bulk_size,
+            clock=clock,
+            draw=Random(f"{seed}/{shard}").random,
+        )
+
+        def poll():
+            while not clock.wait(1):
+                records, waiting[shard] = waiting[shard], []
                 processor.process_records(SimpleNamespace(records=records, checkpointer=engine))
-                records = []
-                if clock.now_s >= redrive_s:
-                    processor.redrive()
-                    redrive_s = clock.now_s + kcl.REDRIVE_S
+
+        with patch.object(processor, "redrive_each_minute"):
+            processor.initialize(SimpleNamespace(shard_id=f"shardId-{shard:012}"))
+        await asyncio.gather(clock.run(poll), clock.run(processor.redrive_each_minute))
+
+    async def scene():
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(consume(shard)) for shard in range(incident.shards)]
+            for second, keys in enumerate(incident.traffic(seed)):
+                for shard, records in _by_shard(app.write(keys, second), incident.shards).items():
+                    waiting[shard] += [_kcl_record(*each) for each in records]
+                await asyncio.sleep(1)
+            for task in tasks:
+                task.cancel()
+
+    with patch.object(kcl, "_stopping", clock):
+        run_virtual(scene())
     return app.ledger, *app.waits_s(incident.traffic_s)
+
+
+def _by_shard(records, shards):
+    found = defaultdict(list)
+    for key, number in records:
+        found[hash_key(key) * shards >> 128].append((key, number))
+    return found
 
 
 def _kcl_record(key, number):
