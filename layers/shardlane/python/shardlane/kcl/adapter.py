@@ -20,6 +20,7 @@ from shardlane.errors import ParkingError
 from shardlane.kcl.daemon import Daemon
 from shardlane.parking.events import REDRIVE, redrive_event
 from shardlane.parking.lot import ParkingLot
+from shardlane.parking.redrive.interval import RunInterval
 from shardlane.parking.stores import key_hash
 from shardlane.processor import KeyedBatchProcessor
 from shardlane.record import OURS, RawRecord, Record
@@ -147,10 +148,13 @@ class KeyedRecordProcessor:
     def redrive_each_minute(self) -> None:
         """Retries parked records until the lease ends. ``initialize`` runs it on a thread."""
         processor = self._new_processor()  # An event loop serves only one thread.
-        while not (_stopping.wait(REDRIVE_S) or self._gave_up):
+        interval, wait_s = RunInterval(REDRIVE_S), REDRIVE_S
+        while not (_stopping.wait(wait_s) or self._gave_up):
             try:
-                self._redrive(processor, self._stream)
+                result = self._redrive(processor, self._stream)
+                wait_s = interval.after_run(has_key_due_soon="due_soon" in result)
             except Exception:
+                wait_s = REDRIVE_S
                 _log.exception("%s: the redrive failed; retrying in a minute", self._shard_id)
 
     def redrive(self, stream: str | None = None) -> dict[str, Any]:

@@ -16,6 +16,8 @@ SCHEDULE_TOLERANCE_MS = 15_000
 BUSY_KEY_RECORDS = 1_000
 BUSY_KEY_WAIT_MS = MINUTE_MS
 """The longest wait for a key with a large backlog, which grows with every minute of delay."""
+MAX_SPREAD_MS = 40_000
+"""The first wait after an outage error is up to this much shorter than a minute."""
 MAX_HINT_LEVEL = 6
 SKEW_MS = 60_000
 """A hold outlasts its work by this margin, because another machine's clock evaluates it."""
@@ -146,6 +148,12 @@ class ParkedKey:
         if self.count < BUSY_KEY_RECORDS or tries.rests:
             return tries
         return tries._replace(due_ms=min(tries.due_ms, round(now_ms) + BUSY_KEY_WAIT_MS))
+
+    def spread(self, tries: Tries) -> Tries:
+        """Shorten a wait by an amount that differs by key. Keys that a rate limit has rejected
+        together would otherwise return together, and leave the sink idle in between."""
+        early_ms = MAX_SPREAD_MS * int(self.key_hash[4:8], 16) // 0xFFFF
+        return tries._replace(due_ms=tries.due_ms - early_ms)
 
     @property
     def tried_ms(self) -> int:

@@ -24,6 +24,7 @@ from shardlane.consumer.threads import Signal, loop_caller
 from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
 from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.operations import iter_keys
+from shardlane.parking.redrive.interval import RunInterval
 from shardlane.parking.redrive.run import Redrive, Redriven
 from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
@@ -78,6 +79,7 @@ class Redriver:
         self._errors: dict[ShardProgress, dict[Delivery, Exception]] = {}
         """For each group of records in the channel, the errors of their handlers."""
         self._seek_s = -inf
+        self._has_key_due_soon = False
         self._wakeup = Signal()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
         self._stopping = self._leaving = self._closed = False
@@ -115,9 +117,10 @@ class Redriver:
 
     async def run_on_schedule(self) -> None:
         """Redrive the keys that are due once a minute, and continuously while a backlog drains."""
-        next_s = self._loop.time() + INTERVAL_S
+        next_s, interval = self._loop.time() + INTERVAL_S, RunInterval(INTERVAL_S)
         while not await self._wakeup.wait(next_s):
             began_s, draining = self._loop.time(), False
+            self._has_key_due_soon = False
             try:
                 lock = self.redrive_lock
                 run = self._run_due() if lock is None else self._run_locked(lock)
@@ -128,12 +131,14 @@ class Redriver:
                 return
             except ParkingError as error:
                 _log.warning("The redrive failed and runs again in a minute: %s", error)
-            next_s = began_s + (_MIN_INTERVAL_S if draining else INTERVAL_S)
+            wait_s = interval.after_run(has_key_due_soon=self._has_key_due_soon)
+            next_s = began_s + (_MIN_INTERVAL_S if draining else wait_s)
 
     async def _run_due(self, admits: Callable[[ParkedKey], bool] = lambda key: True) -> bool:
         """Return whether a backlog is draining."""
         began_s, before = self._loop.time(), self.counters.redriven
         run = await self._redrive(None, budget_s=BUDGET_S, admits=admits)
+        self._has_key_due_soon = run.has_key_due_soon
         was_busy = self.counters.redriven > before and self._loop.time() > began_s + _MIN_INTERVAL_S
         return was_busy or run.has_left_flowing_key
 

@@ -179,6 +179,7 @@ class HeldKeys:
     def _forget(self, hold: Hold) -> None:
         self.holds.remove(hold)
         self.has_left_flowing_key |= hold.key.flowing
+        self.report.has_key_due_soon |= hold.is_due_soon
         is_lifted = hold.report.end is End.LIFTED
         self.report.counters["LiftedKeys"] += is_lifted
         if self._selection is not None and is_lifted:

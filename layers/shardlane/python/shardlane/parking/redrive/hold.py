@@ -86,6 +86,8 @@ class Hold:
         self.attempt = attempt
         self.is_suspect = before.is_suspect
         self.has_ended = False
+        self.is_due_soon = False
+        """Whether the key has failed, and waits for less than a minute."""
         self.report = Redriven(End.NO_TIME)
         self.page: list[Parked] = []
         self.is_last_page = False
@@ -179,6 +181,8 @@ class Hold:
             tries = tries._replace(times=max(0, tries.times - 1))
         if not self.is_probe:
             tries = replace(self.key, tries=tries).after_failure(now_ms)
+            if failure.is_outage and tries.times == 1:
+                tries, self.is_due_soon = self.key.spread(tries), True
         self.release(tries, flowing=False)
 
     def note_timeout(

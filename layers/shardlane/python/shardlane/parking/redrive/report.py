@@ -32,6 +32,7 @@ class RunReport:
         """The metrics that were not published yet."""
         self.other_streams: set[str] = set()
         """The streams whose records the run has left alone."""
+        self.has_key_due_soon = False
         self._publish = publish
         self._tracebacks = TracebackLimiter()
 
@@ -75,7 +76,10 @@ class RunReport:
         results = {
             hash_: _described(each) for hash_, each in islice(self.results.items(), max_keys)
         }
-        return {"batchItemFailures": [], OURS: {REDRIVE: {"keys": results, "error": error}}}
+        body: dict[str, Any] = {"keys": results, "error": error}
+        if self.has_key_due_soon:
+            body["due_soon"] = True
+        return {"batchItemFailures": [], OURS: {REDRIVE: body}}
 
 
 def _described(result: Redriven) -> dict[str, Any]:

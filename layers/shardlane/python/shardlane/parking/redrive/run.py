@@ -151,6 +151,11 @@ class Redrive:
         return self._held.has_left_flowing_key
 
     @property
+    def has_key_due_soon(self) -> bool:
+        """Whether a key has failed in this run, and is due again in less than a minute."""
+        return self._report.has_key_due_soon
+
+    @property
     def claim_hold_ms(self) -> float:
         """The duration for which the keys of the claim were held."""
         claimed = self._claims.current

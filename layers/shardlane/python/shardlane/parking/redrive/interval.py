@@ -1,0 +1,21 @@
+"""Decides when the worker or the KCL adapter starts its next scheduled redrive."""
+
+from __future__ import annotations
+
+from shardlane.parking.keys import MINUTE_MS, SCHEDULE_TOLERANCE_MS
+
+SHORT_INTERVAL_S = 3.0
+_SHORT_INTERVALS = round((MINUTE_MS - SCHEDULE_TOLERANCE_MS) / 1000 / SHORT_INTERVAL_S)
+
+
+class RunInterval:
+    """Runs follow each other closely until the keys that are due soon have had their turn."""
+
+    def __init__(self, usual_s: float) -> None:
+        self._usual_s = usual_s
+        self._short_left = 0
+
+    def after_run(self, *, has_key_due_soon: bool) -> float:
+        """Return the seconds until the next run."""
+        self._short_left = _SHORT_INTERVALS if has_key_due_soon else max(0, self._short_left - 1)
+        return min(SHORT_INTERVAL_S, self._usual_s) if self._short_left else self._usual_s
