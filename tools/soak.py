@@ -73,8 +73,8 @@ def batches(seeds: int, first: int) -> Run:
     return Run(["-m", "tests.shardlane.histories.soak", *counts], {})
 
 
-def sinks(seeds: int, first: int) -> Run:
-    arguments = ["--seeds", str(seeds), "--first", str(first)]
+def sinks(seeds: int, first: int, *options: str) -> Run:
+    arguments = ["--seeds", str(seeds), "--first", str(first), *options]
     return Run(["-m", "tests.shardlane.histories.sinks", *arguments], {})
 
 
@@ -97,6 +97,7 @@ SOAKS = [
     Soak("histories", 20_000, "seeds", histories),
     Soak("batches", 2_000, "seeds", batches),
     Soak("sinks", 120, "seeds", sinks),
+    Soak("shared-sinks", 60, "seeds", lambda seeds, first: sinks(seeds, first, "--shared")),
     Soak("processor", 3_000, "seeds", processor),
     Soak(
         "threads",

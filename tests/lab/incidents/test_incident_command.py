@@ -36,6 +36,21 @@ def test_a_sink_is_played_against_several_kinds_of_handler(monkeypatch, tmp_path
     assert all(each["sent"] > 0 and each["records"] == 450 for each in results.values())
 
 
+def test_an_incident_can_have_several_shards(monkeypatch, tmp_path, capsys):
+    monkeypatch.setitem(scenarios.INCIDENTS, "tenant-down", scenarios.tenant_down(20))
+    options = ["--incident", "tenant-down", "--shards", "4", "--out", str(tmp_path)]
+    assert main(["poison", *options]) == 0
+    assert "4 shards" in capsys.readouterr().out
+    results = json.loads((tmp_path / "incidents.json").read_text())["incidents"]["tenant-down"]
+    assert results["Powertools + bisect"]["discarded"] == 10
+
+
+@pytest.mark.parametrize("options", [["--shards", "2"], ["--incident", "crash", "--shards", "0"]])
+def test_an_invalid_number_of_shards_is_rejected(options, capsys):
+    assert main(["poison", *options]) == 2
+    assert "--shards" in capsys.readouterr().err
+
+
 def test_incidents_have_no_plot(tmp_path, capsys):
     assert main(["poison", "--incident", "all", "--svg", str(tmp_path / "plot.svg")]) == 2
     assert "--svg cannot be combined with --incident" in capsys.readouterr().err

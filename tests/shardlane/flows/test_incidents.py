@@ -58,7 +58,7 @@ DEPLOYMENTS = [(keys, minutes) for keys in (None, 1_000) for minutes in (20, 40,
 def test_a_broken_deployment_recovers_faster_than_it_lasted(keys, minutes):
     result = survive(scenarios.broken_deployment(keys, minutes * MINUTE), Consumer())
     assert result.max_parked_keys >= 1_000
-    assert result.recovery_s <= (6 if keys else 0.75 * minutes) * MINUTE
+    assert result.recovery_s <= (6 * MINUTE if keys else min(200, 45 * minutes))
 
 
 @pytest.mark.parametrize("timeout_s", [1, 3, 5, 10, 20] if FULL else [10])
@@ -66,12 +66,14 @@ def test_a_record_that_always_times_out_is_parked(consumer, timeout_s):
     result = survive(scenarios.downstream_timeout(timeout_s), consumer)
     assert result.max_parked_keys == 1
     assert result.healthy_wait_s < 30
+    assert result.recovery_s <= 2 * MINUTE
 
 
 def test_only_the_tenant_whose_endpoint_is_down_waits(consumer):
     result = survive(scenarios.tenant_down(HOUR if FULL else 5 * MINUTE), consumer)
     assert result.max_parked_keys == 1
     assert result.healthy_wait_s <= 10
+    assert result.recovery_s <= 2 * MINUTE
 
 
 OUTAGES = [(2, 2), (2, 50), (30, 50), (300, 5)]
@@ -101,6 +103,7 @@ def test_a_record_that_kills_the_process_is_parked(consumer):
     result = survive(scenarios.crash(), consumer)
     assert result.max_parked_keys == 1
     assert result.first_parked_s <= 5 * MINUTE
+    assert result.recovery_s <= 2 * MINUTE
 
 
 @pytest.mark.parametrize("after_s", [1, 31, 59, 200])

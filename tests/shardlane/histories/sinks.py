@@ -20,6 +20,8 @@ from tests.shardlane.histories.sink_consumers import play_kcl, play_worker
 KINDS = ("token_bucket", "fixed_windows", "random_errors", "slow_responses", "flapping", "healthy")
 MAX_EXTRA_WAIT_S = dict.fromkeys(KINDS, 180) | {"flapping": 300, "healthy": 10}
 """Compared with Powertools. A healthy sink has a dead tenant, which Powertools does not meet."""
+MAX_SHARED_WAIT_S = 480
+"""Behind a rate limit that several shards share."""
 
 
 class SinkHistory(NamedTuple):
@@ -57,16 +59,26 @@ def drawn(seed, *, max_per_s=20, traffic_s=900):
     return SinkHistory(seed, kind, incident, consumer)
 
 
+def shared(seed, **sizes):
+    """The same history, in which several shards share the sink."""
+    history, random = drawn(seed, **sizes), Random(f"{seed}/shards")
+    keys = random.choice([20, 200, None])
+    incident = replace(history.incident, shards=random.choice([2, 4, 8, 16]), keys=keys)
+    return history._replace(incident=incident)
+
+
 def in_lambda(history):
     """Return whether each target is met, and the figures."""
     seed, kind, incident, consumer = history
     ours = play_sink(incident, consumer, seed=seed)
     theirs = play_sink(replace(incident, dead_one_in=0), CONSUMERS["Powertools"], seed=seed)
+    allowed_s = theirs.longest_wait_s + MAX_EXTRA_WAIT_S[kind]
+    is_shared = incident.shards > 1 and kind in ("token_bucket", "fixed_windows")
     targets = {
         "order": ours.out_of_order == 0,
         "no loss": ours.discarded == 0,
         "the backlog ends": ours.overdue == 0,
-        "wait": ours.longest_wait_s <= theirs.longest_wait_s + MAX_EXTRA_WAIT_S[kind],
+        "wait": ours.longest_wait_s <= max(allowed_s, MAX_SHARED_WAIT_S * is_shared),
     }
     if incident.dead_one_in:  # Its keys are redriven for the whole run, so their calls add up.
         targets["dead keys are parked"] = ours.max_parked_keys > 0
@@ -97,6 +109,7 @@ def misses(history, runtime):
     targets, figures = RUNTIMES[runtime](history)
     summary = (
         f"{runtime}, seed {seed}: {incident.title}, {incident.records_per_s}/s, "
+        f"shards={incident.shards}, "
         f"keys={incident.keys}, burst={incident.burst}, broken_s={incident.broken_s}, "
         f"dead={incident.dead_one_in}, workers={consumer.workers}, bulk={consumer.bulk_size}: "
     )
@@ -108,11 +121,12 @@ def main():
     parser.add_argument("--seeds", type=int, default=24)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--runtime", choices=RUNTIMES, action="append")
+    parser.add_argument("--shared", action="store_true", help="use 2 to 16 shards")
     given, failed = parser.parse_args(), 0
     logging.disable(logging.CRITICAL)
     for seed in range(given.first, given.first + given.seeds):
         for runtime in given.runtime or RUNTIMES:
-            missed, summary = misses(drawn(seed), runtime)
+            missed, summary = misses(shared(seed) if given.shared else drawn(seed), runtime)
             print(summary, *(f"MISSED: {each}" for each in missed), flush=True)
             failed += bool(missed)
     return 1 if failed else 0

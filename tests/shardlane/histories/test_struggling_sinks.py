@@ -1,6 +1,7 @@
 """Parked keys catch up behind sinks that throttle or fail now and then."""
 
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -8,9 +9,9 @@ from shardlane import FailurePolicy
 from shardlane_lab.incidents import sinks
 from shardlane_lab.incidents.play import play_sink
 from shardlane_lab.incidents.simulation import Consumer, Simulation
-from shardlane_lab.incidents.struggling import SinkIncident
+from shardlane_lab.incidents.struggling import SINK_INCIDENTS, SinkIncident
 from tests.shardlane.histories.sink_consumers import play_kcl, play_worker
-from tests.shardlane.histories.sinks import drawn, misses
+from tests.shardlane.histories.sinks import drawn, misses, shared
 
 
 @pytest.fixture(autouse=True)
@@ -26,6 +27,42 @@ SEEDS = {"lambda": (2, 4, 5, 6), "worker": (1, 4), "kcl": (0, 1, 2, 3, 4)}
 def test_the_backlog_of_a_random_history_ends(seed, runtime):
     missed, summary = misses(drawn(seed, max_per_s=5, traffic_s=420), runtime)
     assert missed == [], summary
+
+
+@pytest.mark.parametrize("runtime", SEEDS)
+def test_the_backlog_of_a_random_history_with_a_shared_sink_ends(runtime):
+    missed, summary = misses(shared(7, max_per_s=5, traffic_s=420), runtime)
+    assert missed == [], summary
+
+
+def waits_s(runtime, incident, consumer):
+    """Return the longest wait, and whether the backlog has ended."""
+    if runtime == "lambda":
+        result = play_sink(incident, consumer)
+        assert (result.out_of_order, result.discarded) == (0, 0)
+        return result.longest_wait_s, not result.overdue
+    ledger, longest_s, oldest_s = {"worker": play_worker, "kcl": play_kcl}[runtime](
+        incident, consumer, 1
+    )
+    assert ledger.breaches == []
+    return longest_s, oldest_s < 60
+
+
+@pytest.mark.parametrize("runtime", SEEDS)
+def test_keys_catch_up_behind_a_rate_limit_that_shards_share(runtime):
+    sizes = {"records_per_s": 3, "keys": 50, "burst": 200, "shards": 4, "traffic_s": 400}
+    incident = replace(SINK_INCIDENTS["shared-rate-limit"], sink=sinks.fixed_windows(5), **sizes)
+    longest_s, has_ended = waits_s(
+        runtime, incident, Consumer(workers=16 if runtime == "worker" else 1)
+    )
+    assert has_ended
+    assert longest_s < 300
+
+
+@pytest.mark.parametrize("runtime", SEEDS)
+def test_keys_recover_although_the_sink_is_down_at_every_scheduled_redrive(runtime):
+    incident = replace(SINK_INCIDENTS["down-at-redrives"], records_per_s=2, keys=4, traffic_s=330)
+    assert waits_s(runtime, incident, Consumer())[0] <= 120
 
 
 BUSY_KEY = SinkIncident(

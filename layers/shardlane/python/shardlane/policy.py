@@ -273,6 +273,7 @@ class Policies:
         self.lot = parking[0].lot if parking else None
         self.gives_up = any(each.action in (Action.PARK, Action.DROP) for each in policies)
         """Whether a record may be settled without having been handled."""
+        self.drops_by_default = self._by_class[Exception].action is Action.DROP
         self.summary = sorted(
             (kind.__name__, each.action.value) for kind, each in self._by_class.items()
         )

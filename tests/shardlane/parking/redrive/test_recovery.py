@@ -97,16 +97,34 @@ def test_a_fixed_class_is_noticed_beside_a_larger_one_that_still_fails():
     assert parked_names(billing) == set(names(300))
 
 
-def test_hopeless_keys_among_fixed_ones_get_one_early_attempt():
+def test_hopeless_keys_among_fixed_ones_get_one_attempt_a_minute():
     store = failed_together(names(200) + names(3, "hopeless"))
     billing = Billing(store, raising(RuntimeError(), "hopeless"))
     calls = counting(billing)
     billing.minutes(20)
     assert parked_names(billing) == set(names(3, "hopeless"))
-    assert set(calls.values()) == {1}
+    assert {calls[key] for key in names(200)} == {1}
+    assert max(calls.values()) <= 20
 
 
-@pytest.mark.parametrize(
+def test_a_key_that_becomes_busy_during_a_long_wait_is_probed():
+    store = failed_together(["alice"])
+    for first in range(1, 1_001, MOST_BEHIND):
+        store.park_behind(CONSUMER, ALICE, [parked(first + n) for n in range(MOST_BEHIND)])
+    billing = Billing(store)
+    billing.minutes()
+    assert billing.handled == [("alice", position) for position in range(1_001)]
+
+
+def test_a_probe_makes_one_call_to_a_sink_that_is_down():
+    store = failed_together(["alice"])
+    billing = with_policy(FailurePolicy.park, raising(ConnectionError()), store)
+    calls = counting(billing)
+    billing.minutes(10)
+    assert calls == {"alice": 10}
+
+
+suspects = pytest.mark.parametrize(
     "reasons",
     [
         {"reason": "ProcessCrashed: twice"},
@@ -114,8 +132,25 @@ def test_hopeless_keys_among_fixed_ones_get_one_early_attempt():
         {"head_reason": "HandlerTimeout: 27 s"},
     ],
 )
-def test_keys_that_crashed_or_hung_wait_for_their_schedule_or_an_operator(reasons):
+
+
+@suspects
+def test_keys_that_crashed_or_hung_recover_promptly_in_lambda(reasons):
     billing = Billing(failed_together(names(20), **reasons))
+    billing.minutes()
+    assert sorted(billing.handled) == sorted((key, 0) for key in names(20))
+
+
+@suspects
+@pytest.mark.parametrize("is_managed", [False, True])
+def test_keys_that_crashed_or_hung_elsewhere_wait_for_their_schedule_or_an_operator(
+    reasons, is_managed, monkeypatch
+):
+    billing = Billing(failed_together(names(20), **reasons))
+    if is_managed:
+        monkeypatch.setenv("AWS_LAMBDA_INITIALIZATION_TYPE", "lambda-managed-instances")
+    else:
+        billing.context = None
     billing.redrive([key_hash("key-0")])
     billing.minutes(25)
     assert billing.handled == [("key-0", 0)]
@@ -216,7 +251,7 @@ def test_keys_that_shared_a_claim_with_a_hang_recover_when_their_holds_expire(se
     """Without a note that names one key, a further attempt of each key finds the cause."""
     billing = Billing(failed_together(("alice", *names(15))), raising(Killed(), "alice"))
     hang_in_a_shared_claim(billing, **settings)
-    calls = counting(billing)
+    calls, billing.context = counting(billing), None  # In Lambda, probes would add to the deaths.
     for minute in range(1, 30):
         with suppress(Killed):
             billing.minutes()

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from aws_lambda_powertools.utilities.batch import (
@@ -17,7 +18,7 @@ from aws_lambda_powertools.utilities.batch import (
 
 from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Park, ParkingLot, Record
 from shardlane.errors import ParkingError, RedriveRefused
-from shardlane.parking.redrive import redrive_event
+from shardlane.parking.redrive import early, redrive_event
 from shardlane.parking.stores import MemoryParkingStore, Parked, key_hash
 from shardlane.testing import parked_lots, without_tables
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
@@ -28,6 +29,8 @@ from tests.support.stepped_clock import SteppedClock
 
 TIMEOUT_MS = 30_000
 MINUTE_S = 60.0
+without_probes = patch.object(early, "MAX_PROBES", 0)
+"""Leaves only the attempts of the schedule and of rounds."""
 Handler = Callable[[Record], Any]
 
 
@@ -330,6 +333,7 @@ def tried_at(billing: Billing, minutes: int) -> list[int]:
     return [minute for minute in range(1, minutes + 1) if ALICE in billing.minutes()]
 
 
+@without_probes
 def test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day() -> None:
     billing = Billing(lot_with(0, 1), broken)
     tries = tried_at(billing, 3_000)
@@ -344,6 +348,13 @@ def test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day() -> None:
     billing.handler = lambda record: None
     assert billing.minutes(60) == {}
     assert billing.ends(billing.redrive([ALICE])) == {"alice": "lifted"}
+
+
+def test_a_lone_key_is_probed_every_minute_of_its_first_day_only():
+    billing = Billing(lot_with(0), broken)
+    assert tried_at(billing, 20) == list(range(1, 21))
+    billing.clock.now_s += 24 * 60 * MINUTE_S
+    assert tried_at(billing, 20) == [1]
 
 
 def test_a_key_that_got_on_starts_anew_with_its_tries() -> None:
@@ -362,6 +373,7 @@ def test_the_event_may_bring_the_time() -> None:
         assert (ALICE in billing.redrive(time_ms=time_ms)) == is_tried
 
 
+@without_probes
 def test_a_record_that_kills_its_process_does_so_at_growing_intervals_too() -> None:
     def die(record: Record) -> None:
         raise KeyboardInterrupt
@@ -405,6 +417,7 @@ def test_after_a_success_keys_with_the_same_error_are_tried_early() -> None:
     assert billing.ends(billing.minutes()) == dict.fromkeys(("alice", "bob", "carol"), "lifted")
 
 
+@without_probes
 def test_others_success_does_not_have_poison_tried_every_minute() -> None:
     billing = Billing(lot_with(0), failing("alice"))
     tries = 0

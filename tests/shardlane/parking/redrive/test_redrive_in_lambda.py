@@ -59,6 +59,7 @@ def test_the_hung_key_keeps_its_schedule_and_the_others_of_its_claim_recover(tmp
     for key, (record,) in pickle.loads((tmp_path / "table").read_bytes()):
         store.park_first(key, record)
     billing = Billing(store)
+    billing.context = None  # Outside Lambda, the hung key is not probed.
     billing.minutes(1)
     assert billing.handled == []
     billing.minutes(1)

@@ -37,6 +37,8 @@ class Redrives:
     def __init__(self, runner: Runner, metrics: Callable[[], BatchMetrics | None]) -> None:
         self._runner = runner
         self._metrics = metrics
+        self._drops_by_default = runner.policies.drops_by_default
+        """Each run may drop a few records for a broken handler, so runs must stay infrequent."""
         self._paused_until_s = -math.inf
         """Until then, batches redrive only flowing keys."""
         self.batch_size = _batch_size(os.environ) or max(DEFAULT_BATCH_SIZE, runner.bulk_size or 0)
@@ -70,7 +72,7 @@ class Redrives:
 
         clock, stream = self._runner.clock, None
         now_s, now_ms = clock.monotonic_s(), clock.wall_ms()
-        if_due = has_entrypoint and now_s >= self._paused_until_s
+        if_due = has_entrypoint and not self._drops_by_default and now_s >= self._paused_until_s
         quotas = {key: n for key, n in quotas.items() if may_drain(key, now_ms, if_due=if_due)}
         if not quotas:
             return

@@ -1,0 +1,71 @@
+"""A batch redrives the due keys behind which it parks records."""
+
+import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+from shardlane import FailurePolicy
+from tests.support.entries import Context
+from tests.support.parking_function import Deployment, event_from
+
+
+class Shop:
+    """Parks the key ``bad``. No scheduled redrive runs."""
+
+    def __init__(self, has_entrypoint=True, **settings):
+        self.deployment = deployment = Deployment(**settings)
+        self.error, self.call_s, self.written, self._sent = KeyError, 0, [], 0
+
+        def function(event, context):
+            return process_partial_response(event, self._handle, deployment.processor, context)
+
+        self._function = deployment.processor.entrypoint(function) if has_entrypoint else function
+        self.send(after_s=0)
+
+    def _handle(self, record):
+        self.deployment.clock.now_s += self.call_s
+        if self.error:
+            raise self.error("rejected")
+        self.written.append(record.json())
+
+    def send(self, after_s):
+        """Deliver the key's next record, and return how long the invocation took."""
+        clock, event = self.deployment.clock, event_from([("bad", self._sent)], self._sent)
+        clock.now_s += after_s
+        began_s, self._sent = clock.now_s, self._sent + 1
+        assert self._function(event, Context()) == {"batchItemFailures": []}
+        return clock.now_s - began_s
+
+
+def test_a_due_key_is_redriven_ten_seconds_after_it_was_parked():
+    shop = Shop()
+    shop.error = None
+    shop.send(after_s=5)
+    assert shop.written == []
+    shop.send(after_s=6)
+    shop.send(after_s=1)
+    assert (shop.written, shop.deployment.parked()) == ([0, 1, 2, 3], {})
+
+
+def test_a_due_key_is_left_to_the_schedule_without_entrypoint():
+    shop = Shop(has_entrypoint=False)
+    shop.error = None
+    shop.send(after_s=20)
+    assert (shop.written, shop.deployment.parked()) == ([], {"bad": 2})
+
+
+def test_batches_do_not_let_a_broken_handler_drop_parked_records():
+    def policy(lot):
+        return {KeyError: FailurePolicy.park(lot, attempts=1), Exception: FailurePolicy.drop()}
+
+    shop = Shop(policy=policy)
+    shop.error = AttributeError
+    shop.send(after_s=20)
+    assert shop.deployment.parked() == {"bad": 2}
+
+
+@pytest.mark.parametrize("call_s", [2, 10])
+def test_a_key_that_fails_slowly_rarely_delays_the_stream(call_s):
+    shop = Shop()
+    shop.error, shop.call_s = TimeoutError, call_s
+    delays_s = [shop.send(after_s=10) for _ in range(120)]
+    assert 0 < sum(delays_s) <= 1_200 / 20

@@ -1,0 +1,80 @@
+"""A record that waits for a large parking lot uses up neither its retries nor its retention."""
+
+import pytest
+
+from shardlane import PartialFailure
+from shardlane.handling import parking_limits
+from shardlane.parking.keys import Tries
+from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.parking.lots import parked, parked_key
+from tests.support.entries import Context, entry, reported
+from tests.support.packed import packed
+from tests.support.parking_function import Deployment
+from tests.support.stepped_clock import SteppedClock
+
+ARRIVAL_S = 1_780_000_000.0
+FIRST_CREDIT = 100
+
+
+def fail(record):
+    raise ValueError("broken")
+
+
+def fail_all(records):
+    raise PartialFailure({index: ValueError("broken") for index in range(len(records))})
+
+
+def deploy(keys, age_s=0, handler=fail, **settings):
+    store = MemoryParkingStore()
+    for key in (f"old-{number}" for number in range(keys)):
+        gate = parked_key(key, consumer="orders", tries=Tries(30, 0, 10**15))
+        store.park_first(gate, parked(0, key, consumer="orders"))
+    deployment = Deployment(store, clock=SteppedClock(ARRIVAL_S + age_s), **settings)
+    deployment.processor.raise_on_entire_batch_failure = False
+    return deployment, deployment.function(handler)
+
+
+def deliveries(deployment, function, entries, pause_s):
+    """Deliver the entries as a mapping does, and return how often each position came first."""
+    counts, first = {}, 0
+    while first is not None:
+        counts[first] = counts.get(first, 0) + 1
+        assert counts[first] <= 30
+        first = reported(function({"Records": entries[first:]}, Context()))
+        deployment.clock.now_s += pause_s
+    return counts
+
+
+def plain(count):
+    return [entry(position, f"key-{position}") for position in range(count)]
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"workers": 8}, {"bulk_size": 100, "handler": fail_all}], ids=str
+)
+def test_the_shard_advances_within_ten_retries(settings):
+    counts = deliveries(*deploy(2_000, **settings), plain(FIRST_CREDIT + 4), pause_s=2)
+    assert max(counts.values()) <= 10
+    assert [counts[FIRST_CREDIT + n] >= 7 for n in range(1, 4)] == [True] * 3
+
+
+def test_an_aggregate_needs_at_most_eight_more_deliveries(monkeypatch):
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", 200)
+    data = packed([(f"key-{number}", b"{}") for number in range(120)])
+    small, large = (deliveries(*deploy(keys), [entry(0, "outer", data)], 5)[0] for keys in (0, 200))
+    assert small < large <= small + 8
+
+
+@pytest.mark.parametrize(("keys", "age_s"), [(1_800, 0), (2_000, 2 * 3_600 + 60)])
+def test_a_smaller_lot_or_an_old_record_keeps_the_usual_pace(keys, age_s):
+    counts = deliveries(*deploy(keys, age_s), plain(2 * FIRST_CREDIT), pause_s=10)
+    assert counts == {0: 1, FIRST_CREDIT: 1}
+
+
+def test_a_success_restores_the_usual_pace():
+    def handler(record):
+        if record.partition_key != "key-101":
+            fail(record)
+
+    deployment, function = deploy(2_000, handler=handler)
+    assert deliveries(deployment, function, plain(102), pause_s=0) == {0: 1}
