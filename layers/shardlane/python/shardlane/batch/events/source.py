@@ -6,13 +6,16 @@ through ``entrypoint`` runs that code again, so it needs each record in its orig
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from shardlane.batch.events.records import EventRecords, marker_of
 from shardlane.errors import BadRecord
 from shardlane.record import OURS, RawRecord, Record
+
+if TYPE_CHECKING:
+    from shardlane.handling.settlement import KeySet
 
 SOURCE: Final = "source"
 """The marker field that holds the original ``kinesis`` object of a record that was split."""
@@ -40,7 +43,7 @@ class SourceEvent:
         self._unpacked: dict[str, EventRecords] = {}
         self.is_partly_processed = False
         """Whether the function has already passed some of the records to the processor."""
-        self._passed: list[tuple[Sequence[str], Container[str]]] = []
+        self._passed: list[tuple[Sequence[str], KeySet]] = []
 
     @property
     def is_from_stream(self) -> bool:
@@ -54,7 +57,7 @@ class SourceEvent:
         except (KeyError, TypeError):
             return False
 
-    def add_batch(self, keys: Sequence[str], parked_keys: Container[str]) -> None:
+    def add_batch(self, keys: Sequence[str], parked_keys: KeySet) -> None:
         """Note the keys of a finished batch, and those of them that were parked at its end."""
         self._passed.append((keys, parked_keys))
 
