@@ -11,12 +11,14 @@ from shardlane.parking.editing import open_lot
 from shardlane.parking.keys import SKEW_MS, Tries
 from tests.cli.incident import FUNCTION, WORKER, bad, good, incident
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
+from tests.shardlane.parking.redrive.test_redrive import without_probes
 
 __all__ = ["incident"]
 
 REDRIVE = ("redrive", "--all", "--yes")
 
 
+@without_probes  # A worker does not probe such keys.
 def park_crashed_keys(incident, timeout_s):
     """They have failed for hours. The last one has just killed a redrive, which still holds it."""
     now_ms = round(SystemClock.wall_ms())
