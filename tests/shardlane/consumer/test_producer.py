@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Mapping
@@ -318,6 +319,31 @@ def test_a_large_send_succeeds_within_the_quota_of_one_shard(requests, attempts)
     assert sorted(stream.stored, key=lambda each: each[0]) == expected
 
 
+@pytest.mark.parametrize(("count", "size", "requests"), [(300, 100_000, 1), (40, 1_000_000, 4)])
+def test_a_send_of_large_records_slows_down_to_the_quota_in_bytes(count, size, requests):
+    async def scene(stage):
+        producer = Producer(STREAM, kinesis=stage.port, requests=requests, random=Random(0))
+        data = b"x" * size
+        report = await producer.send(Outgoing(data, str(number)) for number in range(count))
+        return report, asyncio.get_running_loop().time()
+
+    report, took_s = on_stage(scene, shards=1)
+    assert len(report.acknowledged) == count
+    assert took_s < 1.6 * count * size / 2**20
+
+
+@pytest.mark.parametrize("accepted", [0, 25])
+def test_a_send_of_large_records_gives_up_when_nothing_more_is_accepted(accepted):
+    times, data = [], b"x" * 100_000
+    stream = Stream(
+        lambda entry: times.append(wall_ms()) or (THROTTLED if len(times) > accepted else None)
+    )
+    report = sent(stream, [Outgoing(data, str(number)) for number in range(600)])
+    assert len(report.unsent) == 600 - accepted
+    assert max(each.attempts for each in report.unsent) == 11
+    assert times[-1] - times[0] < 60_000
+
+
 @pytest.mark.parametrize(("code", "attempts"), [(THROTTLED, 11), ("InternalFailure", 10)])
 def test_a_large_send_reports_an_outage_without_waiting_for_each_part(code, attempts):
     times = []
@@ -379,3 +405,28 @@ def test_a_forked_child_sends_on_its_own_connections():
 
     connections = [int(each) for each in asyncio.run(main()).split()]
     assert connections == [1, 2, 3, 4, 1, 2]
+
+
+FORKING_FOR_CREDENTIALS = """
+import asyncio, os, signal
+from botocore.session import Session
+from shardlane.consumer import Boto3Kinesis
+
+class ForkingSession(Session):
+    def get_credentials(self):  # Under gevent, a credential_process is started with os.fork.
+        if os.fork() == 0:
+            os._exit(0)
+        os.wait()
+        print("forked", flush=True)
+        os._exit(0)
+
+signal.alarm(90)
+kinesis = Boto3Kinesis(session=ForkingSession(), region_name="us-east-1")
+asyncio.run(kinesis.call("ListStreams", {}))
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="requires fork")
+def test_a_credential_provider_can_fork_while_the_client_is_created():
+    command = [sys.executable, "-c", FORKING_FOR_CREDENTIALS]
+    assert subprocess.run(command, capture_output=True, check=True).stdout == b"forked\n"

@@ -4,10 +4,10 @@ PutRecords accepts or rejects each entry separately and does not guarantee their
 therefore has only one record per key in flight, and sends the next when it is acknowledged.
 
 A large send can exceed the stream's quota by itself. Two rules let it succeed wherever a series of
-sends of 500 records (its *parts*) would:
+sends of at most 500 records and 1 MiB (its *parts*) would:
 
-- No new record starts while a full request of records waits for a retry.
-- A throttled attempt is not counted if another part may have used the quota.
+- No new record starts while a full request, by count or by size, waits for a retry.
+- A record's throttled attempts count only since a record of another part was last accepted.
 """
 
 from __future__ import annotations
@@ -32,11 +32,15 @@ MIB = 1024 * 1024
 MAX_ENTRIES, MAX_BYTES = 500, 10 * MIB
 """Of one request (PutRecords, API Reference)."""
 MAX_KEY_CHARACTERS = 256
+_PART_BYTES = MIB
+"""What a shard accepts in one second."""
 
 NO_ANSWER = "NoAnswer"
 BEHIND_UNSENT = "BehindUnsent"
 
 _BACKOFF = Backoff(first_ms=100, most_ms=5_000)
+_MAX_EXCUSED_STEPS = 5
+"""How far excused failures raise the backoff. Longer waits would leave the quota unused."""
 _CURABLE = (Refusal.THROTTLED, Refusal.PASSING, Refusal.IN_USE)
 _OVER_QUOTA = ("ProvisionedThroughputExceededException", "KMSThrottlingException")
 
@@ -94,13 +98,17 @@ class Report:
 class _Entry:
     """One record of a call, and how often it has failed."""
 
-    __slots__ = ("excused", "failures", "index", "others_accepted", "request", "size_bytes")
+    __slots__ = (
+        *("index", "part", "request", "size_bytes"),
+        *("failures", "throttles", "excused", "others_accepted"),
+    )
 
     def __init__(self, index: int, outgoing: Outgoing, max_bytes: int) -> None:
         """Raises ``BadRecord`` for what no stream takes; it names the place, never data or key."""
         key = uuid.uuid4().hex if outgoing.key is None else outgoing.key
         hash_key = outgoing.explicit_hash_key
         self.index, self.failures = index, 0
+        self.part = self.throttles = 0
         self.excused = 0
         """The failures that do not count toward ``attempts``."""
         self.others_accepted = -1
@@ -139,8 +147,8 @@ class Producer:
     Args:
         stream: Stream name or ARN.
         kinesis: A connection, which the caller closes. By default the producer opens its own.
-        attempts: Attempts per record, from 1 to 1,000. In a send of more than 500 records,
-            throttling that the send causes itself does not count.
+        attempts: Attempts per record, from 1 to 1,000. In a send of more than 500 records or
+            1 MiB, throttling that the send causes itself does not count.
         backoff: Delay between attempts, with full jitter.
         requests: Concurrent PutRecords requests, from 1 to 64. Order per key still holds.
         ordered: False sends the records of a key together, which is faster but loses their order.
@@ -249,15 +257,21 @@ class _Outbox:
         self, entries: Iterable[_Entry], attempts: int, backoff: Backoff, *, ordered: bool
     ) -> None:
         queues: dict[str | int, _Queue] = {}
+        part = part_records = part_bytes = 0
         for entry in entries:
+            part_records, part_bytes = part_records + 1, part_bytes + entry.size_bytes
+            if part_records > MAX_ENTRIES or (part_records > 1 and part_bytes > _PART_BYTES):
+                part, part_records, part_bytes = part + 1, 1, entry.size_bytes
+            entry.part = part
             name = entry.request["PartitionKey"] if ordered else entry.index
             queues.setdefault(name, deque()).append(entry)
         self._ready = [(0.0, queue[0].index, queue) for queue in queues.values()]
         self._retrying: list[tuple[float, int, _Queue]] = []
         """Both are heaps, ordered by when a queue's first record is due, then by its index."""
         heapify(self._ready)
+        self._retrying_bytes = 0
         self._attempts, self._backoff = attempts, backoff
-        self._has_parts = sum(map(len, queues.values())) > MAX_ENTRIES
+        self._has_parts = part > 0
         self._accepted_by_part: Counter[int] = Counter()
         self._is_unavailable = False
         """A record has used all its attempts, and Kinesis has accepted nothing since."""
@@ -280,7 +294,9 @@ class _Outbox:
                 room_bytes -= queue[0].size_bytes
                 if room_bytes < 0:
                     return batch
-                self._retries += queue[0].failures > 0
+                if heap is self._retrying:
+                    self._retries += 1
+                    self._retrying_bytes -= queue[0].size_bytes
                 batch.append(queue)
                 heappop(heap)
         return batch
@@ -293,9 +309,9 @@ class _Outbox:
             if not isinstance(result, Acknowledged):
                 failed.append((queue, result))
                 continue
-            index = queue.popleft().index
-            self._acknowledged[index] = result
-            self._accepted_by_part[index // MAX_ENTRIES] += 1
+            entry = queue.popleft()
+            self._acknowledged[entry.index] = result
+            self._accepted_by_part[entry.part] += 1
             self._is_unavailable = False
             if queue:
                 heappush(self._ready, (0.0, queue[0].index, queue))
@@ -304,22 +320,28 @@ class _Outbox:
             entry.failures += 1
             if code in _OVER_QUOTA and self._has_parts:
                 self._excuse_if_crowded_out(entry)
-            if is_curable and entry.failures - entry.excused < self._attempts:
-                due_s = now_s + self._backoff.wait_ms(entry.failures, draw) / 1000
+            counted = entry.failures - entry.excused
+            if is_curable and counted < self._attempts:
+                steps = counted + min(entry.excused, _MAX_EXCUSED_STEPS)
+                due_s = now_s + self._backoff.wait_ms(steps, draw) / 1000
                 heappush(self._retrying, (due_s, entry.index, queue))
+                self._retrying_bytes += entry.size_bytes
             else:
                 self._unsent += _given_up(queue, code, message)
                 self._is_unavailable = len(failed) == len(batch)
 
     def _sendable(self) -> list[list[tuple[float, int, _Queue]]]:
         """Nothing is held back in a long outage, or each part would wait for it separately."""
-        is_backed_up = len(self._retrying) >= MAX_ENTRIES and not self._is_unavailable
+        is_full = len(self._retrying) >= MAX_ENTRIES or self._retrying_bytes >= MAX_BYTES
+        is_backed_up = is_full and not self._is_unavailable
         return [self._retrying] if is_backed_up else [self._retrying, self._ready]
 
     def _excuse_if_crowded_out(self, entry: _Entry) -> None:
         """The first throttling is always excused: a concurrent request may be its cause."""
-        others = len(self._acknowledged) - self._accepted_by_part[entry.index // MAX_ENTRIES]
-        entry.excused += others > entry.others_accepted
+        others = len(self._acknowledged) - self._accepted_by_part[entry.part]
+        entry.throttles += 1
+        if others > entry.others_accepted:
+            entry.excused = entry.throttles
         entry.others_accepted = others
 
     def report(self) -> Report:
