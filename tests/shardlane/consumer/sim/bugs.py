@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from shardlane.consumer.channel.admission import Admission
+from shardlane.consumer.channel.batches import BatchChannel
 from shardlane.consumer.channel.core import Channel
 from shardlane.consumer.channel.lanes import Lanes
 from shardlane.consumer.channel.progress import Delivery, ServiceRecord, ShardProgress
@@ -263,6 +264,37 @@ def a_parked_key_goes_on(patch: pytest.MonkeyPatch) -> None:
     """The next record of a key that was just parked is handled."""
     patch.setattr(ParkedKeyCache, "status", lambda self, key: False)
 
+
+def a_drain_starts_every_queued_record(patch: pytest.MonkeyPatch) -> None:
+    """A stop waits for the longest lane, however slow its calls have become."""
+    patch.setattr(Channel, "cut_off", lambda self, shard: None)
+    patch.setattr(BatchChannel, "cut_off", lambda self, shard: None)
+
+
+def the_same_shard_is_asked_first(patch: pytest.MonkeyPatch) -> None:
+    """Room in a lane always goes to the same one of the shards that wait for it."""
+    extend = Admission.extend
+
+    def unfair(self: Admission) -> None:
+        ordered = sorted(self.turns, key=lambda shard: shard.shard_id)
+        self.turns.clear()
+        self.turns.extend(ordered)
+        extend(self)
+
+    patch.setattr(Admission, "extend", unfair)
+
+
+def a_busy_batch_worker_is_woken(patch: pytest.MonkeyPatch) -> None:
+    """The only wake-up can go to a worker that is in a call."""
+    patch.setattr(BatchChannel, "stop_collecting", lambda self, lane: None)
+
+
+LIVENESS_BUGS: dict[Bug, tuple[int, str]] = {
+    a_drain_starts_every_queued_record: (1, "has drained"),
+    the_same_shard_is_asked_first: (34, "keeps passing over"),
+    a_busy_batch_worker_is_woken: (20, "has an idle worker"),
+}
+"""For each bug, the seed of a ``busy`` history that finds it, and a part of the breach."""
 
 BUGS: tuple[Bug, ...] = (
     latest_settled_instead_of_the_prefix,

@@ -30,7 +30,8 @@ from tests.shardlane.consumer.sim.faulty_lot import FaultyLot, Lot
 from tests.shardlane.consumer.sim.faulty_table import FaultyStore
 from tests.shardlane.consumer.sim.history import Setting
 from tests.shardlane.consumer.sim.ledger import Ledger
-from tests.shardlane.consumer.sim.network import Link, Sky
+from tests.shardlane.consumer.sim.liveness import Liveness
+from tests.shardlane.consumer.sim.network import CALM, Link, Sky
 from tests.shardlane.consumer.sim.seeded_loop import MACHINE, SeededLoop
 
 _redrive.HOLD_S = 40.0  # of virtual time, which a crashed machine's keys have to wait
@@ -50,6 +51,8 @@ class Services:
     start: Position
     lot: Lot
     items: LeaseItems = field(default_factory=LeaseItems)
+    call_s: float = 0.0
+    """The shortest time that a handler call now takes."""
 
 
 class Trouble:
@@ -112,9 +115,15 @@ class SimulatedMachine:
         self._incarnation += 1
         self._owner = f"shardlane/{self.name}/{self._incarnation}"
         self._subscription = self._new_subscription()
+        self._liveness = Liveness(
+            self.name, self._subscription, self._services.ledger.breach, self._is_disturbed
+        )
         context = contextvars.copy_context()
         context.run(MACHINE.set, self._owner)
         self._task = self._services.loop.create_task(self._run(self._subscription), context=context)
+        if self._setting.checks_liveness:
+            watching = self._services.loop.create_task(self._liveness.watch(), context=context)
+            self._task.add_done_callback(lambda _: watching.cancel())
 
     def crash(self) -> None:
         """Everything stops where it is, for ever; what is on its way still arrives."""
@@ -145,6 +154,7 @@ class SimulatedMachine:
     def stop(self) -> None:
         if self._subscription is not None and self.is_running:
             self._subscription.stop()
+            self._liveness.note_stop()
 
     def cancel(self) -> None:
         if self._task is not None:
@@ -183,6 +193,9 @@ class SimulatedMachine:
             task.cancel()
 
     # --- inside -----------------------------------------------------------------------------
+
+    def _is_disturbed(self) -> bool:
+        return self._services.sky.weather is not CALM or any(x.is_cut for x in self._links)
 
     def _new_subscription(self) -> Subscription:
         setting, services = self._setting, self._services
@@ -229,7 +242,7 @@ class SimulatedMachine:
             if self._setting.plan == "batches":
                 ending = await subscription.run_batches(
                     partial(self._handle_batch, set()),
-                    size=7,
+                    size=self._setting.batch_size,
                     wait_ms=30,
                     unique_keys=self._setting.unique_keys,
                     workers=self._setting.batch_workers,
@@ -255,7 +268,7 @@ class SimulatedMachine:
     async def _handle(self, record: Record) -> None:
         number = self._started(record)
         self._services.ledger.reached(self.name, number)
-        await asyncio.sleep(self._trouble.takes_s(number))
+        await self._take_time(self._trouble.takes_s(number))
         if self._trouble.fails(number):
             raise RuntimeError("trouble")
         self._settled(number)
@@ -267,7 +280,7 @@ class SimulatedMachine:
             self._services.ledger.fail(f"{self.name} has {keys & running} in two running calls")
         running |= keys
         try:
-            await asyncio.sleep(max(map(self._trouble.takes_s, numbers)) / 4)
+            await self._take_time(max(map(self._trouble.takes_s, numbers)) / 4)
         finally:
             running -= keys
         if self._setting.partial:
@@ -279,6 +292,11 @@ class SimulatedMachine:
         for number in numbers:
             self._services.ledger.reached(self.name, number)
             self._settled(number, may_drop=False)
+
+    async def _take_time(self, takes_s: float) -> None:
+        takes_s = max(takes_s, self._services.call_s)
+        self._liveness.note_call(takes_s)
+        await asyncio.sleep(takes_s)
 
     def _accept_part(self, records: Sequence[Record]) -> None:
         """Without ``unique_keys``, the worker must repeat what follows a key's rejected record."""
@@ -303,6 +321,7 @@ class SimulatedMachine:
         number = int(record.data)
         self._check_memory()
         if record.fence:  # a redriven record is under no lease, but under a hold on its key
+            self._liveness.note_start(record)
             ledger = self._services.ledger
             ledger.started(self.name, self._owner, number, record.shard_id, record.fence)
         return number
@@ -347,7 +366,7 @@ class SimulatedMachine:
         self._services.ledger.held(
             self.name,
             depth=stats.channel_depth,
-            most_depth=self._setting.channel_records or 32 * self._setting.workers,
+            most_depth=self._setting.channel_records or _most_depth(self._setting),
             unsettled=max((shard.unsettled for shard in stats.shards), default=0),
             most=self._setting.unsettled_records,
         )
@@ -358,6 +377,10 @@ def _bounds(setting: Setting) -> Bounds:
     if setting.channel_records is None:
         return bounds
     return replace(bounds, channel_records=setting.channel_records)
+
+
+def _most_depth(setting: Setting) -> int:
+    return setting.workers * max(32, 2 * setting.batch_size * (setting.plan == "batches"))
 
 
 def _size(record) -> int:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from itertools import count, islice
 from random import Random
 from typing import Literal
+from zlib import crc32
 
 MACHINES = ("m1", "m2", "m3")
 Kind = Literal[
-    "start", "stop", "crash", "freeze", "cut", "storm", "split", "merge", "seek", "burst", "cancel"
-]
+    "start", "stop", "crash", "freeze", "cut", "storm", "split", "merge", "seek", "burst", "cancel",
+    "speed", "hot",
+]  # fmt: skip
 _KINDS: tuple[Kind, ...] = (
     *("crash", "freeze", "freeze", "cut", "storm", "split", "split", "merge"),
     *("seek", "stop", "burst", "start", "start"),
@@ -20,7 +23,10 @@ Start = Literal["horizon", "latest", "timestamp"]
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One thing that happens at ``at_s``; ``for_s`` is how long it lasts."""
+    """One thing that happens at ``at_s``; ``for_s`` is how long it lasts.
+
+    From a ``speed`` event on, every call takes at least ``for_s``. ``hot`` is a burst of one key.
+    """
 
     at_s: float
     kind: Kind
@@ -44,6 +50,8 @@ class Setting:
 
     shards: int = 2
     keys: int = 6
+    key_names: tuple[str, ...] = ()
+    """Replaces the numbered keys, whose shards and lanes are the same in every history."""
     records: int = 60
     fan_out: bool = False
     interval_s: float = 0.5
@@ -51,6 +59,7 @@ class Setting:
     workers: int = 3
     start: Start = "horizon"
     batch_workers: int = 1
+    batch_size: int = 7
     channel_records: int | None = 64
     """None is the default channel, which grows."""
     unsettled_records: int = 10_000
@@ -69,6 +78,8 @@ class Setting:
     unique_keys: bool = False
     handler_timeout_s: float | None = None
     """A timeout ends the run, and its call continues."""
+    checks_liveness: bool = False
+    """The checks have timers, which would change the ``basic`` histories."""
     skew_s: dict[str, float] = field(default_factory=dict)
     """What a machine's wall clock is off by."""
 
@@ -103,7 +114,7 @@ def basic(seed: int) -> History:
 def drawn(seed: int) -> History:
     """A basic history that may also have concurrent batches, partial failures and timeouts."""
     history = basic(seed)
-    setting, events = history.setting, list(history.events)
+    setting, events = replace(history.setting, checks_liveness=True), list(history.events)
     options = Random(f"{seed}/options")
     if setting.plan == "batches":
         partial, unique_keys = options.random() < 0.6, options.random() < 0.5
@@ -121,7 +132,59 @@ def drawn(seed: int) -> History:
         setting = replace(setting, channel_records=None)
         if setting.plan == "keyed" or setting.batch_workers > 1:
             events.append(Event(lanes.uniform(3, 30), "burst", number=150))
+    speeds = Random(f"{seed}/speeds")
+    if speeds.random() < 0.3 and setting.handler_timeout_s is None:
+        at_s = speeds.uniform(3, 25)
+        events += [Event(at_s - 1, "burst", number=60), _slowdown(speeds, at_s)]
+        events.append(Event(at_s + speeds.uniform(0, 3), "stop", speeds.choice(MACHINES)))
     return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)))
+
+
+def busy(seed: int) -> History:
+    """A backlog of few keys on a calm network, with a handler whose speed changes."""
+    random = Random(f"{seed}/busy")
+    plan: Plan = random.choice(["keyed", "batches"] * 4 + ["pool", "loop"])
+    workers = random.choice([3, 8, 8])
+    setting = Setting(
+        shards=random.randint(2, 3),
+        key_names=_crowded_keys(random, workers),
+        records=10,
+        plan=plan,
+        workers=workers,
+        batch_workers=workers if plan == "batches" else 1,
+        batch_size=random.choice([7, 100]),
+        channel_records=None,
+        failing=random.choice([0.0, 0.0, 0.03]),
+        slow=0.0,
+        parks=random.random() < 0.3,
+        partial=random.random() < 0.3,
+        unique_keys=random.random() < 0.3,
+        checks_liveness=True,
+    )
+    slow_s = random.uniform(10, 16)
+    tenant_s = slow_s + random.uniform(0.6, 1)
+    events = [
+        Event(0, "start", "m1"),
+        Event(0, "speed", for_s=random.choice([0.01, 0.03])),
+        Event(5, "burst", number=30 if setting.batch_size > 7 else 1_000),
+        _slowdown(random, slow_s),
+        Event(slow_s, "hot", number=1),
+        Event(tenant_s, "hot", number=70),
+        Event(tenant_s, "burst", number=30),
+        Event(tenant_s + random.uniform(1, 6), *random.choice([("stop", "m1"), ("start", "m2")])),
+    ]
+    return History(seed, setting, tuple(events), active_s=55.0)
+
+
+def _crowded_keys(random: Random, lanes: int) -> tuple[str, ...]:
+    """Return a few keys that share three lanes."""
+    names = (f"key-{random.randrange(10**6)}" for _ in count())
+    crowded = (name for name in names if crc32(name.encode()) % lanes < 3)
+    return tuple(islice(crowded, random.randint(3, 6)))
+
+
+def _slowdown(random: Random, at_s: float) -> Event:
+    return Event(at_s, "speed", for_s=random.choice([0.7, 3.0, 5.0]))
 
 
 def _setting(random: Random, *, parks: bool) -> Setting:

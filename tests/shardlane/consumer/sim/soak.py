@@ -8,15 +8,19 @@ import logging
 import os
 import sys
 
-from tests.shardlane.consumer.sim.history import drawn
+from tests.shardlane.consumer.sim.history import History, busy, drawn
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.world import play
 from tests.shardlane.histories.soak import first_breaking
 
 
+def history_of(seed: int) -> History:
+    return busy(seed) if seed % 5 == 0 else drawn(seed)
+
+
 def breaks(seed: int) -> bool:
     logging.disable(logging.CRITICAL)
-    return play(drawn(seed)).breach is not None
+    return play(history_of(seed)).breach is not None
 
 
 def main() -> int:
@@ -31,7 +35,7 @@ def main() -> int:
     seeds = range(given.first, given.first + given.seeds)
     seed = first_breaking(breaks, seeds, given.processes)
     if seed is not None:
-        print(breach_of(drawn(seed)))
+        print(breach_of(history_of(seed)))
         return 1
     print(f"{given.seeds} histories from seed {given.first} on kept the contract")
     return 0

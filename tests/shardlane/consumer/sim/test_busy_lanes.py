@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from dataclasses import replace
+from itertools import count, islice
 from random import Random
 from zlib import crc32
 
@@ -120,3 +121,44 @@ def test_a_shard_whose_hung_key_fills_a_lane_does_not_block_another_shard():
         assert stage.data.count("other") == len(free)
 
     play(scene, shards=2)
+
+
+def keys_in_lane(lane, lanes):
+    return (str(x) for x in count() if crc32(b"%d" % x) % lanes == lane)
+
+
+def test_shards_that_compete_for_a_lane_take_turns():
+    async def scene(stage):
+        keys = [*islice(keys_in_lane(0, 8), 2), next(keys_in_lane(1, 8))]
+        put_all(stage, [(key, b"x") for key in keys * 600], 3)
+        stage.start(lambda _: asyncio.sleep(random.uniform(0.03, 0.07)), workers(8, by_key))
+        await asyncio.sleep(10)
+        stage.seen.clear()
+        await asyncio.sleep(15)
+        return [sum(each.key == key for each in stage.seen) for key in keys]
+
+    random = Random(1)
+    first, second, _ = play(scene, shards=3)
+    assert min(first, second) > 0.4 * (first + second)
+
+
+@pytest.mark.parametrize("batches", [False, True])
+async def test_idle_workers_do_not_wait_for_a_slow_call(stage, batches):
+    async def handle(given):
+        texts = [each.text() for each in (given if batches else [given])]
+        await asyncio.sleep(8 * ("slow" in texts))
+        handled.extend(texts)
+
+    handled, (a, b, other) = [], (next(keys_in_lane(lane, 8)) for lane in range(3))
+    put_all(stage, [(number, b"fast") for number in range(200)], 1)
+    if batches:
+        stage.start_batches(handle, size=500, workers=8)
+    else:
+        stage.start(handle, workers(8, by_key))
+    await asyncio.sleep(5)
+    if batches:
+        stage.put("slow", a)
+        await asyncio.sleep(1)
+    put_all(stage, [*[(a, b"slow"), (a if batches else b, b"slow")] * 40, (other, b"other")], 1)
+    await asyncio.sleep(1)
+    assert "other" in handled

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.shardlane.consumer.sim.bugs import BUGS, Bug
-from tests.shardlane.consumer.sim.history import basic
+from tests.shardlane.consumer.sim.bugs import BUGS, LIVENESS_BUGS, Bug
+from tests.shardlane.consumer.sim.history import basic, busy
 from tests.shardlane.consumer.sim.world import play
 from tests.support.shrink import shrunk
 
@@ -39,6 +39,14 @@ def first_breaking(bug: Bug) -> int | None:
 def test_the_checker_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     bug(monkeypatch)
     assert first_breaking(bug) is not None
+
+
+@pytest.mark.parametrize("bug", LIVENESS_BUGS, ids=lambda bug: bug.__name__)
+def test_a_busy_history_fails_only_with_the_bug(bug, monkeypatch):
+    seed, breach = LIVENESS_BUGS[bug]
+    assert play(busy(seed)).breach is None
+    bug(monkeypatch)
+    assert breach in str(play(busy(seed)).breach)
 
 
 def test_an_error_in_a_seek_breaks_the_history(monkeypatch):

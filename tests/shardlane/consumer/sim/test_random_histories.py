@@ -50,7 +50,7 @@ def test_histories_have_a_bit_of_everything() -> None:
     assert kinds >= {"crash", "freeze", "cut", "storm", "split", "merge", "seek", "stop", "burst"}
     assert {history.setting.fan_out for history in histories} == {True, False}
     assert {history.setting.plan for history in histories} == {"loop", "keyed", "pool", "batches"}
-    assert "cancel" in kinds
+    assert kinds >= {"cancel", "speed"}
     concurrent = [history.setting for history in histories if history.setting.batch_workers > 1]
     assert {setting.parks for setting in concurrent} == {True, False}
     assert any(history.setting.channel_records is None for history in histories)

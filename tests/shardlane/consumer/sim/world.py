@@ -69,7 +69,7 @@ class World:
         table = MemoryLeaseTable()
         table.stream_created_ms = CREATED_MS
         self._lot = Lot(table, self._ledger)
-        services = Services(
+        self._services = services = Services(
             self._model, table, self._ledger, self._sky, loop, self._start_position(), self._lot
         )
         self._machines = {
@@ -117,6 +117,11 @@ class World:
         elif event.kind == "burst":
             for _ in range(event.number):
                 self._put()
+        elif event.kind == "hot":
+            for _ in range(event.number):
+                self._put(is_hot=True)
+        elif event.kind == "speed":
+            self._services.call_s = event.for_s
         elif event.kind in ("split", "merge"):
             self._reshard(event)
         elif machine is not None:
@@ -138,7 +143,7 @@ class World:
 
     async def _heal(self) -> None:
         """Nothing breaks any more; somebody is there to do the work."""
-        self._sky.weather = CALM
+        self._sky.weather, self._services.call_s = CALM, 0.0
         # A record can time out once on each machine, and its key is then held again.
         within_s = PROGRESS_WITHIN_S * (1 + len(MACHINES) * bool(self._setting.handler_timeout_s))
         left, deadline_s = -1, 0.0
@@ -203,8 +208,9 @@ class World:
             await asyncio.sleep(self._random.uniform(0.2, 1.8) * pause_s)
             self._put()
 
-    def _put(self) -> None:
-        key = f"key-{self._random.randrange(self._setting.keys)}"
+    def _put(self, *, is_hot: bool = False) -> None:
+        keys = self._setting.key_names or [f"key-{x}" for x in range(self._setting.keys)]
+        key = keys[0 if is_hot else self._random.randrange(len(keys))]
         inner = 3 if self._random.random() < self._setting.aggregated else 1
         numbers = range(self._numbers, self._numbers + inner)
         data = str(numbers[0]).encode()

@@ -1,0 +1,101 @@
+"""Checks that a running subscription stops in time and leaves no shard or worker waiting."""
+
+import asyncio
+from collections import Counter
+from itertools import chain
+from zlib import crc32
+
+from shardlane.consumer.channel.batches import BatchChannel
+
+DRAINED_WITHIN_S = 25.0
+LONGEST_CALL_S = 5.0
+"""After a longer call or a network fault, a drain gets its time again."""
+_INTERVAL_S = 1.0
+
+
+class Liveness:
+    """Watches one run from its machine, so it is frozen whenever the run is."""
+
+    def __init__(self, name, subscription, breach, is_disturbed):
+        self._name, self._subscription = name, subscription
+        self._breach, self._is_disturbed = breach, is_disturbed
+        self._clock_s = asyncio.get_running_loop().time
+        self._draining_since_s = {}
+        self._excused_until_s = 0.0
+        self._overtaken = Counter()
+
+    async def watch(self):
+        while True:
+            due_s = self._clock_s() + _INTERVAL_S
+            await asyncio.sleep(_INTERVAL_S)
+            if self._is_disturbed() or self._clock_s() > due_s + 0.1:
+                self._excused_until_s = max(self._excused_until_s, self._clock_s())
+            if self._shards():
+                self._check_drains()
+                await self._check_idle_workers(self._subscription._run.channel)
+
+    def note_stop(self):
+        self._draining_since_s.setdefault("stop", self._clock_s())
+
+    def note_call(self, takes_s):
+        if takes_s > LONGEST_CALL_S:
+            self._excused_until_s = max(self._excused_until_s, self._clock_s() + takes_s)
+
+    def note_start(self, record):
+        """Count the records that start in the lane for which another shard waits."""
+        started, plan = record._delivery, self._subscription._run._plan
+        limit = 96 + 4 * plan.width  # A lane holds 64 records or two batches.
+        del self._overtaken[started.shard]
+        for shard in self._shards():
+            key = None if shard is started.shard else self._next_key(shard)
+            if key is not None and crc32(key.encode()) % plan.lanes == started.lane:
+                self._overtaken[shard] += 1
+                if self._overtaken[shard] > limit:
+                    self._breach(f"{self._name} keeps passing over {shard.shard_id}")
+
+    def _shards(self):
+        coordinator = self._subscription._run and self._subscription._run._coordinator
+        return [each.reading for each in coordinator.shards.values()] if coordinator else []
+
+    def _next_key(self, shard):
+        """Return the key of the shard's next record, unless the shard itself is the obstacle."""
+        for each in chain(shard.arrived, shard.backlog):
+            state = getattr(each, "state", "waiting")
+            if state == "waiting":
+                return getattr(each, "raw", each)["PartitionKey"]
+            if state != "settled":
+                break
+        return None
+
+    def _check_drains(self):
+        now_s, since_s = self._clock_s(), self._draining_since_s
+        for shard in self._shards():
+            if shard.halted:
+                since_s.setdefault(shard, now_s)
+            began_s = min(since_s.get(shard, now_s), since_s.get("stop", now_s))
+            if now_s - max(began_s, self._excused_until_s) > DRAINED_WITHIN_S:
+                self._breach(f"{self._name} has drained {shard.shard_id} since {began_s:.1f} s")
+
+    async def _check_idle_workers(self, channel):
+        """Admit whatever the limits allow, without waking a worker. That must not reveal work."""
+        if channel.stopped or not (channel._idle or getattr(channel, "_collectors", None)):
+            return
+        channel._admission.fill()
+        channel._admission.extend()
+        waiting = _startable(channel)
+        for _ in range(3):  # A worker may have been woken at this very moment.
+            if not waiting:
+                return
+            await asyncio.sleep(0.01)
+            waiting &= _startable(channel)
+        if waiting:
+            self._breach(f"{self._name} has an idle worker for {min(map(str, waiting))}")
+
+
+def _startable(channel):
+    lanes = channel._lanes
+    if isinstance(channel, BatchChannel):
+        ready = [lanes._lanes[index] for index in channel._collectors if lanes.is_ready(index)]
+    else:
+        ready = lanes.ready if channel._idle else ()
+    return {lane.queue[0] for lane in ready if lane.queue}

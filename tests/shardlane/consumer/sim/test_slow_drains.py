@@ -1,0 +1,140 @@
+"""A stop or a handover ends in time although calls became slow after the lanes were filled."""
+
+import asyncio
+import logging
+
+import pytest
+
+from shardlane import Backoff, FailurePolicy
+from shardlane.consumer import by_key, workers
+from tests.shardlane.consumer.sim.stage import play
+from tests.shardlane.consumer.sim.test_concurrent_batches import Sink
+from tests.shardlane.consumer.sim.test_shutdown_scenarios import timed_stop
+from tests.shardlane.consumer.sim.test_stopping import HIGH, policy_of
+
+KEYS = [0 if number % 3 else number for number in range(900)]
+PLANS = {
+    "records": None,
+    "batches": {"size": 4, "workers": 4},
+    "unique keys": {"size": 100, "workers": 4, "unique_keys": True},
+}
+
+
+def start(stage, sink, plan):
+    if PLANS[plan] is None:
+        return stage.start(lambda record: sink.handle([record]), workers(8, by_key))
+    return stage.start_batches(sink.handle, **PLANS[plan])
+
+
+@pytest.mark.parametrize("plan", PLANS)
+def test_a_stop_ends_in_time_and_the_next_owner_repeats_what_it_logged(plan, caplog):
+    async def scene(stage):
+        sink = Sink(stage, KEYS, 2, lambda: 0.02 if len(sink.effects) < 400 else 5)
+        first = start(stage, sink, plan)
+        await asyncio.sleep(12)
+        took_s, result = await timed_stop(stage, first)
+        assert 15 <= took_s < 21
+        assert (result.is_clean, sink.calls) == (True, 0)
+        assert {row.owner for row in stage.rows.values()} == {None}
+        sink.call_s = lambda: 0.001
+        start(stage, sink, plan)
+        await asyncio.sleep(10)
+        sink.assert_complete_and_ordered()
+        return sum(sink.effects.values()) - len(KEYS)
+
+    caplog.set_level(logging.WARNING, "shardlane.consumer")
+    repeats = play(scene, shards=2)
+    assert sum(each.args[2] for each in caplog.records if "and repeat" in each.msg) == repeats > 0
+
+
+@pytest.mark.parametrize("plan", PLANS)
+def test_a_handover_ends_in_time_but_not_under_a_running_call(plan):
+    async def scene(stage):
+        sink = Sink(stage, KEYS, 2, lambda: 0.02 if len(sink.effects) < 400 else 5)
+        first = start(stage, sink, plan)
+        await asyncio.sleep(12)
+        second = start(stage, sink, plan)
+        await asyncio.sleep(25)
+        assert len(first.stats().shards) == len(second.stats().shards) == 1
+        sink.call_s = lambda: 0.001
+        await asyncio.sleep(15)
+        sink.assert_complete_and_ordered()  # The sink also detects a key in two running calls.
+        assert (await stage.stop(first)).is_clean
+
+    play(scene, shards=2)
+
+
+def test_a_handover_does_not_wait_for_the_calls_of_another_shard_in_the_same_batch():
+    async def scene(stage, busy, quiet):
+        for number in range(30):
+            stage.put(str(number), "busy", busy)
+        stage.put("fails", "quiet", quiet)
+        first = stage.start_batches(handle, on_failure=FailurePolicy.stop(), unique_keys=True)
+        await asyncio.sleep(2)
+        second = stage.start()
+        await asyncio.sleep(25)
+        assert len(second.stats().shards) == 1
+        assert (await stage.stop(first)).is_clean
+
+    async def handle(records):
+        await asyncio.sleep(5)
+        if any(each.text() == "fails" for each in records):
+            raise ValueError
+
+    for shards in ((0, HIGH), (HIGH, 0)):
+        play(lambda stage, x=shards: scene(stage, *x), shards=2)
+
+
+async def test_a_call_that_starts_in_the_first_half_keeps_all_of_drain_s(stage):
+    async def handle(record):
+        await asyncio.sleep({"a": 14, "b": 15}.get(record.text(), 0))
+
+    numbers = [stage.put(name, "alice") for name in "abc"] + [stage.put("d", "bob")]
+    running = stage.start(handle, workers(2, by_key))
+    await stage.until(2)
+    took_s, result = await timed_stop(stage, running)
+    (row,) = stage.rows.values()
+    assert (round(took_s), result.is_clean) == (29, True)
+    assert (row.checkpoint.value, sorted(stage.data)) == (numbers[1], ["a", "b", "d"])
+
+
+@pytest.mark.parametrize("batches", [False, True])
+async def test_no_retry_starts_in_the_second_half(stage, monkeypatch, batches):
+    async def handle(given):
+        if batches or given.text() == "fails":
+            await asyncio.sleep(4)
+            raise ConnectionError
+
+    monkeypatch.setattr(Backoff, "wait_ms", lambda self, failures, draw: 9_000)
+    stage.put("fails", "alice")
+    stage.put("succeeds", "bob")
+    if batches:
+        running = stage.start_batches(handle)
+    else:
+        running = stage.start(handle, workers(2, by_key))
+    await asyncio.sleep(4)
+    took_s, result = await timed_stop(stage, running)
+    assert took_s < 20
+    assert result.is_clean
+
+
+async def test_redriven_records_that_do_not_fit_into_a_stop_stay_parked(stage):
+    def reject(numbers):
+        raise ValueError
+
+    sink = Sink(stage, [0] * 40, call_s=lambda: 0.01)
+    sink.errors_of, policy = reject, policy_of(stage, "park")
+    first = stage.start_batches(sink.handle, on_failure=policy, unique_keys=True)
+    await asyncio.sleep(20)
+    assert first.stats().counters.parked == 40
+    sink.errors_of, sink.call_s = lambda numbers: {}, lambda: 5
+    redriving = asyncio.create_task(first.redrive(["0"]))
+    await asyncio.sleep(12)
+    took_s, _ = await timed_stop(stage, first)
+    await redriving
+    assert (took_s < 21, sink.calls) == (True, 0)
+    sink.call_s = lambda: 0.01
+    stage.start_batches(sink.handle, on_failure=policy)
+    await asyncio.sleep(200)
+    sink.assert_complete_and_ordered()
+    assert set(sink.effects.values()) == {1}
