@@ -100,11 +100,11 @@ class Admission:
         kept = deque(each for each in shard.displaced if each in keep)
         if (shard.backlog or shard.displaced) and not kept:
             self.turns.remove(shard)
-        for each in shard.displaced:
-            if each not in keep:
-                each.state = "abandoned"
+        dropped = [each for each in shard.displaced if each not in keep]
+        for each in dropped:
+            each.state = "abandoned"
         self.budget.cancel(shard)
-        self.budget.refund(shard, _size_bytes(shard.backlog))
+        self.budget.refund(shard, _size_bytes(shard.backlog) + _size_bytes(dropped))
         shard.displaced = kept
         shard.backlog.clear()
 
@@ -158,6 +158,7 @@ class Admission:
             back.append(shard.displaced.popleft())
             size_bytes += back[-1].size_bytes
         self.lanes.add(shard, back, size_bytes)
+        self.budget.refund(shard, size_bytes)
 
     def _make_room(self, newcomer: ShardProgress) -> None:
         """Displace shards that exceed their share, so that one blocked shard excludes no other."""
@@ -170,7 +171,9 @@ class Admission:
         for shard, count in shares.items():
             if count > share and shard is not newcomer and not shard.halted:
                 self._enlist(shard)
-                shard.displaced.extendleft(reversed(self.lanes.remove(shard)))
+                removed = self.lanes.remove(shard)
+                shard.displaced.extendleft(reversed(removed))
+                self.budget.charge(_size_bytes(removed))
 
     def _enlist(self, shard: ShardProgress) -> None:
         if not (shard.backlog or shard.displaced):

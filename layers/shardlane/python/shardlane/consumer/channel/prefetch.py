@@ -13,7 +13,7 @@ class PrefetchBudget:
 
     def __init__(self, bounds: Bounds) -> None:
         self.used_bytes = 0
-        """The payload in all backlogs plus all reservations."""
+        """The payload of all backlogs and displaced records, plus all reservations."""
         self._bounds = bounds
         self._reserved: dict[ShardProgress, int] = {}
         self._waiting: dict[ShardProgress, int] = {}
