@@ -339,7 +339,9 @@ class SimulatedMachine:
         shards = [each.reading for each in run._coordinator.shards.values()]
         queued, usage = run.channel.upcoming(), run.channel.usage()
         expected = {
-            "backlog_bytes": sum(_size(each) for shard in shards for each in shard.backlog),
+            "backlog_bytes": sum(
+                _size(x) for each in shards for x in (*each.backlog, *each.displaced)
+            ),
             "waiting": len(queued),
             "waiting_bytes": sum(map(_size, queued)),
         }

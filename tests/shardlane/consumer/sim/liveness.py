@@ -1,8 +1,9 @@
 """Checks that a running subscription stops in time and leaves no shard or worker waiting."""
 
 import asyncio
-from collections import Counter
+from collections import Counter, deque
 from itertools import chain
+from math import inf
 from zlib import crc32
 
 from shardlane.consumer.channel.batches import BatchChannel
@@ -23,6 +24,7 @@ class Liveness:
         self._draining_since_s = {}
         self._excused_until_s = 0.0
         self._overtaken = Counter()
+        self._starts_s = deque([-inf, 0.0], maxlen=2)
 
     async def watch(self):
         while True:
@@ -38,6 +40,7 @@ class Liveness:
         self._draining_since_s.setdefault("stop", self._clock_s())
 
     def note_call(self, takes_s):
+        self._starts_s.append(self._clock_s())
         if takes_s > LONGEST_CALL_S:
             self._excused_until_s = max(self._excused_until_s, self._clock_s() + takes_s)
 
@@ -46,6 +49,9 @@ class Liveness:
         started, plan = record._delivery, self._subscription._run._plan
         limit = 96 + 4 * plan.width  # A lane holds 64 records or two batches.
         del self._overtaken[started.shard]
+        lanes = self._subscription._run.channel._lanes
+        if started.key in lanes.aside or lanes._lanes[started.lane].unblocked:
+            return  # A key that was set aside catches up first.
         for shard in self._shards():
             key = None if shard is started.shard else self._next_key(shard)
             if key is not None and crc32(key.encode()) % plan.lanes == started.lane:
@@ -80,6 +86,8 @@ class Liveness:
         """Admit whatever the limits allow, without waking a worker. That must not reveal work."""
         if channel.stopped or not (channel._idle or getattr(channel, "_collectors", None)):
             return
+        if channel._idle and self._starts_s[1] - self._starts_s[0] < 0.001:
+            return  # Busy workers admit records for idle ones at most once a millisecond.
         channel._admission.fill()
         channel._admission.extend()
         waiting = _startable(channel)

@@ -108,10 +108,7 @@ async def test_no_retry_starts_in_the_second_half(stage, monkeypatch, batches):
     monkeypatch.setattr(Backoff, "wait_ms", lambda self, failures, draw: 9_000)
     stage.put("fails", "alice")
     stage.put("succeeds", "bob")
-    if batches:
-        running = stage.start_batches(handle)
-    else:
-        running = stage.start(handle, workers(2, by_key))
+    running = stage.start_batches(handle) if batches else stage.start(handle, workers(2, by_key))
     await asyncio.sleep(4)
     took_s, result = await timed_stop(stage, running)
     assert took_s < 20
