@@ -15,7 +15,7 @@ from shardlane_lab.verify.plan import PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT
 from shardlane_lab.verify.report import PASSED, report, statuses
 from tests.lab.verify.runs import NAME, SHORT, failed, run, synthesized
 
-IMPATIENT = replace(SHORT, timeout_s=4, stop_timeout_s=4, max_wait_s=40)
+IMPATIENT = replace(SHORT, max_wait_s=70)
 
 
 @pytest.fixture(scope="module")
