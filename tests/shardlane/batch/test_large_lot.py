@@ -1,6 +1,9 @@
 """A record that waits for a large parking lot uses up neither its retries nor its retention."""
 
+from contextlib import suppress
+
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import PartialFailure
 from shardlane.handling import parking_limits
@@ -55,7 +58,8 @@ def plain(count):
 def test_the_shard_advances_within_ten_retries(settings):
     counts = deliveries(*deploy(2_000, **settings), plain(FIRST_CREDIT + 4), pause_s=2)
     assert max(counts.values()) <= 10
-    assert [counts[FIRST_CREDIT + n] >= 7 for n in range(1, 4)] == [True] * 3
+    # With several workers, it is not certain which four records the first credit leaves.
+    assert sum(count >= 7 for count in counts.values()) == 4
 
 
 def test_an_aggregate_needs_at_most_eight_more_deliveries(monkeypatch):
@@ -78,3 +82,22 @@ def test_a_success_restores_the_usual_pace():
 
     deployment, function = deploy(2_000, handler=handler)
     assert deliveries(deployment, function, plain(102), pause_s=0) == {0: 1}
+
+
+@pytest.mark.parametrize("chunk", [1_000, 40])
+def test_a_function_that_raises_instead_of_reporting_advances(chunk):
+    deployment, _ = deploy(2_000)
+    processor, entries = deployment.processor, plain(FIRST_CREDIT + 30)
+
+    @processor.entrypoint
+    def function(event, context):
+        for start in range(0, len(event["Records"]), chunk):
+            part = {"Records": event["Records"][start : start + chunk]}
+            if process_partial_response(part, fail, processor, context)["batchItemFailures"]:
+                raise RuntimeError("deliver the whole batch again")
+
+    for _ in range(10):
+        with suppress(RuntimeError):
+            function({"Records": entries}, Context())
+        deployment.clock.now_s += 2
+    assert len(deployment.store.keys("orders", 10_000)) == 2_000 + len(entries)

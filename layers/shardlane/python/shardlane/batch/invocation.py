@@ -67,6 +67,8 @@ class Invocation:
         self.longest_call_s = 0.0
         self.deferred_from: int | None = None
         """The lowest sequence number left for lack of time. Later batches end before it too."""
+        self.lowest_number: float = math.inf
+        """The lowest sequence number with which a batch from the stream has begun."""
         self.handlers: dict[Hashable, HandlerState] = {}
         self.is_in_handlers = False
         self._token: Token[Invocation] | None = None

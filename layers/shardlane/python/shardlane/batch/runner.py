@@ -116,12 +116,14 @@ class Runner:
         settlement = self.settlement(lot, self._credit, budget)
         if not records.keys:
             return Batch(records, settlement, budget)
+        invocation = budget.invocation
+        invocation.lowest_number = min(invocation.lowest_number, int(records.sequence_numbers[0]))
         keys = order_keys.assign_keys(records, settlement, self.key, self.model)
         blocked_keys = budget.shared.blocked_keys(records)
         if keys.lookup_error is not None:
             batch = Batch(records, settlement, budget, keys=keys)
         else:
-            owner = _owner_of(name_of(handler), records, budget.invocation)
+            owner = _owner_of(name_of(handler), records, invocation)
             recovery = self._recovery(owner, records, settlement, budget)
             succeeded_ms = self._succeeded_ms.get(owner, -inf)
             plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)

@@ -44,7 +44,7 @@ class Candidate(NamedTuple):
     error: Exception
     is_outage: bool
     blocker: str | None
-    """The sequence number at which the shard is blocked, if this record belongs to it."""
+    """Names the place at which the shard is blocked, if it cannot advance without this record."""
 
 
 class ParkingLimits:

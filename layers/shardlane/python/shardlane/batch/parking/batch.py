@@ -142,10 +142,17 @@ class BatchParking:
         return all(each.key != key for each in lot.held)
 
     def _blocker(self, position: int) -> str | None:
-        """Return where the delivery begins, if it cannot advance without this record."""
-        records = self.batch.records
-        is_first = self.batch.budget.is_first and position < records.first_end
-        return records.sequence_numbers[0] if is_first else None
+        """Name the place at which the shard waits, if it cannot advance without this record.
+
+        Normally that is the delivery's first Kinesis record. If the function raises instead of
+        reporting a partial result, the same batch returns although that record is settled, so the
+        rest of the event shares one more wait.
+        """
+        batch, records, budget = self.batch, self.batch.records, self.batch.budget
+        start = budget.invocation.lowest_number
+        if int(records.sequence_numbers[0]) == start and batch.first_unsettled < records.first_end:
+            return str(start) if position < records.first_end else None
+        return None if budget.shared.unsettled else f"after {start}"
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
