@@ -69,3 +69,36 @@ def test_a_key_that_fails_slowly_rarely_delays_the_stream(call_s):
     shop.error, shop.call_s = TimeoutError, call_s
     delays_s = [shop.send(after_s=10) for _ in range(120)]
     assert 0 < sum(delays_s) <= 1_200 / 20
+
+
+class Killed(BaseException):
+    """Stands for the end of the process."""
+
+
+@pytest.mark.parametrize(("call_s", "max_repeats"), [(0, 5), (30, 1)], ids=["crash", "timeout"])
+def test_due_keys_that_end_the_process_do_not_block_the_stream(monkeypatch, call_s, max_repeats):
+    monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "127.0.0.1:1")
+    first, keys = Deployment(), [(f"key-{number}", 0) for number in range(20)]
+    store, clock = first.store, first.clock
+
+    def handler(record):
+        if not clock.now_s > deployed_s:
+            raise KeyError("rejected")
+        clock.now_s += call_s
+        raise Killed
+
+    deployed_s, function = clock.now_s + 15, first.function(handler)
+    function(event_from(keys), Context(30_000))
+    clock.now_s += 20
+    repeats = []
+    for number in range(1, 6):
+        repeats.append(0)
+        while True:
+            try:
+                function(event_from(keys, number * len(keys)), Context(30_000))
+                break
+            except Killed:
+                repeats[-1] += 1
+                function = Deployment(store, clock=clock).function(handler)
+    assert (max(repeats), sum(repeats)) == (1, max_repeats)
+    assert first.parked() == {key: 6 for key, _ in keys}

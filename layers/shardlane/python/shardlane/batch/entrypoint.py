@@ -142,6 +142,8 @@ class Entrypoint:
         if not call.processed and self._rejected == (event, response):
             raise ShardlaneError(_CACHED_RESPONSE)
         batches = [each.batch for each in call.processed if each.batch is not None]
+        for batch in batches:
+            self._redrives.pause_after_timeout(batch)
         is_reported = isinstance(response, dict) and response.get("batchItemFailures")
         if is_reported or not all(each.is_settled for each in call.processed):
             from shardlane.batch.events.acknowledgement import Acknowledgement

@@ -169,8 +169,7 @@ class Settlement:
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
         the verdict. ``last`` means that there is no time for another attempt. ``batch_keys`` is
-        the number of different keys in the batch. ``blocker`` is the sequence number at which the
-        shard is blocked, if this record belongs to it.
+        the number of different keys in the batch. ``blocker`` is that of ``Candidate``.
 
         ``hold_ms`` is for a key with an earlier record whose effects are not durable until the
         function returns. It keeps redrives away until the hold, named ``holder``, is released. If
@@ -197,6 +196,11 @@ class Settlement:
         seen = () if self._found is None else self._found.keys.values()
         created = () if self.lot is None else self.lot.held
         return {key.key: key for key in (*seen, *created) if key.holder and key.has_batch_hold}
+
+    def seen_keys(self, names: Iterable[str]) -> list[ParkedKey]:
+        """Return those of these keys that ``look_up`` has found parked."""
+        seen = {} if self._found is None else self._found.keys
+        return [seen[name] for name in seen.keys() & names] if seen else []
 
     @property
     def unrecognized_class(self) -> str:

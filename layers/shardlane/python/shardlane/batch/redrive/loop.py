@@ -50,6 +50,17 @@ class Redrives:
 
         return _run(open_redrive(entries, self._runner, context, self._metrics()), send)
 
+    def pause_after_timeout(self, batch: Batch) -> None:
+        """Begin with a pause if the previous process may have hung while it redrove a key of this
+        batch. Otherwise each due key that hangs would cost the stream a timeout."""
+        invocation, clock = batch.budget.invocation, self._runner.clock
+        if not (invocation.is_cold and (keys := batch.settlement.seen_keys(batch.records.keys))):
+            return
+        from shardlane.parking.redrive.eligibility import was_abandoned
+
+        if any(was_abandoned(key, clock.wall_ms(), 1000 * invocation.timeout_s) for key in keys):
+            self._paused_until_s = clock.monotonic_s() + PAUSE_FACTOR * invocation.timeout_s
+
     def after_batch(
         self,
         batch: Batch,
@@ -73,6 +84,8 @@ class Redrives:
         clock, stream = self._runner.clock, None
         now_s, now_ms = clock.monotonic_s(), clock.wall_ms()
         if_due = has_entrypoint and not self._drops_by_default and now_s >= self._paused_until_s
+        # This batch may be repeated because its redrive ended a process, and must now get through.
+        if_due &= not batch.budget.invocation.is_cold
         quotas = {key: n for key, n in quotas.items() if may_drain(key, now_ms, if_due=if_due)}
         if not quotas:
             return

@@ -5,11 +5,13 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+from shardlane.clock import START_SHARE
 from shardlane.parking.keys import (
     BUSY_KEY_RECORDS,
     BUSY_KEY_WAIT_MS,
     MINUTE_MS,
     SCHEDULE_TOLERANCE_MS,
+    SKEW_MS,
     ParkedKey,
 )
 from shardlane.parking.redrive.scope import KeyScope
@@ -73,3 +75,10 @@ def may_drain(key: ParkedKey, now_ms: float, *, if_due: bool) -> bool:
         return False
     is_due = key.tries.is_due(now_ms) and now_ms - key.since_ms > MIN_PARKED_MS
     return key.flowing or (if_due and is_due)
+
+
+def was_abandoned(key: ParkedKey, now_ms: float, timeout_ms: float) -> bool:
+    """Return whether a redrive has held the key for so long that it has probably timed out."""
+    if key.holder is None or key.has_batch_hold:
+        return False
+    return not key.is_held(now_ms + SKEW_MS + START_SHARE * timeout_ms)
