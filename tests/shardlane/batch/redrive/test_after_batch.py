@@ -4,6 +4,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy
+from shardlane.parking.redrive import redrive_event
 from tests.support.entries import Context
 from tests.support.parking_function import Deployment, event_from
 
@@ -18,7 +19,7 @@ class Shop:
         def function(event, context):
             return process_partial_response(event, self._handle, deployment.processor, context)
 
-        self._function = deployment.processor.entrypoint(function) if has_entrypoint else function
+        self.function = deployment.processor.entrypoint(function) if has_entrypoint else function
         self.send(after_s=0)
 
     def _handle(self, record):
@@ -32,7 +33,7 @@ class Shop:
         clock, event = self.deployment.clock, event_from([("bad", self._sent)], self._sent)
         clock.now_s += after_s
         began_s, self._sent = clock.now_s, self._sent + 1
-        assert self._function(event, Context()) == {"batchItemFailures": []}
+        assert self.function(event, Context()) == {"batchItemFailures": []}
         return clock.now_s - began_s
 
 
@@ -44,6 +45,16 @@ def test_a_due_key_is_redriven_ten_seconds_after_it_was_parked():
     shop.send(after_s=6)
     shop.send(after_s=1)
     assert (shop.written, shop.deployment.parked()) == ([0, 1, 2, 3], {})
+
+
+def test_a_failed_attempt_neither_postpones_the_schedule_nor_repeats_in_every_batch():
+    shop = Shop()
+    shop.send(after_s=20)
+    shop.error = None
+    shop.send(after_s=20)
+    assert shop.written == []
+    shop.function(redrive_event(), Context())
+    assert shop.written == [0, 1, 2]
 
 
 def test_a_due_key_is_left_to_the_schedule_without_entrypoint():
@@ -68,7 +79,7 @@ def test_a_key_that_fails_slowly_rarely_delays_the_stream(call_s):
     shop = Shop()
     shop.error, shop.call_s = TimeoutError, call_s
     delays_s = [shop.send(after_s=10) for _ in range(120)]
-    assert 0 < sum(delays_s) <= 1_200 / 20
+    assert 0 < sum(delays_s) <= (1_200 + sum(delays_s)) / 20 + call_s
 
 
 class Killed(BaseException):

@@ -16,6 +16,7 @@ from shardlane.support.validation import check_integer
 
 if TYPE_CHECKING:
     from shardlane.batch.redrive.claim_events import Results
+    from shardlane.parking.keys import ParkedKey
     from shardlane.parking.redrive.run import Redrive
     from shardlane.parking.redrive.scope import KeyScope
     from shardlane.telemetry import BatchMetrics
@@ -27,6 +28,8 @@ MAX_BATCH_SIZE = 10_000
 """The largest ``BatchSize`` of an event source mapping."""
 DEFAULT_BATCH_SIZE = 800
 """Applies if the mapping's size is unknown. Release 0.3 sent events of up to this size."""
+RETRY_S = 30.0
+"""A due key that fails after a batch stays due. Batches then leave it alone for this long."""
 PAUSE_FACTOR = 20
 """Redrives that follow a batch and handle nothing use at most a twentieth of the time."""
 
@@ -37,8 +40,8 @@ class Redrives:
     def __init__(self, runner: Runner, metrics: Callable[[], BatchMetrics | None]) -> None:
         self._runner = runner
         self._metrics = metrics
-        self._drops_by_default = runner.policies.drops_by_default
-        """Each run may drop a few records for a broken handler, so runs must stay infrequent."""
+        self._tried_s: dict[str, float] = {}
+        """When a batch last redrove each key. Threads replace it instead of changing it."""
         self._paused_until_s = -math.inf
         """Until then, batches redrive only flowing keys."""
         self.batch_size = _batch_size(os.environ) or max(DEFAULT_BATCH_SIZE, runner.bulk_size or 0)
@@ -76,18 +79,14 @@ class Redrives:
         Without ``entrypoint``, the function may still have to write after this returns, and cannot
         choose a handler for another stream. Only this stream's flowing keys are then redriven.
         """
-        if not (quotas := batch.settlement.drain_quotas()):
+        if not batch.settlement.drain_quotas():
             return
-        from shardlane.parking.redrive.eligibility import may_drain
         from shardlane.parking.redrive.scope import KeyScope
 
         clock, stream = self._runner.clock, None
-        now_s, now_ms = clock.monotonic_s(), clock.wall_ms()
-        if_due = has_entrypoint and not self._drops_by_default and now_s >= self._paused_until_s
-        # This batch may be repeated because its redrive ended a process, and must now get through.
-        if_due &= not batch.budget.invocation.is_cold
-        quotas = {key: n for key, n in quotas.items() if may_drain(key, now_ms, if_due=if_due)}
-        if not quotas:
+        now_s = clock.monotonic_s()
+        if_due = has_entrypoint and self._may_try_due_keys(batch, now_s)
+        if not (quotas := self._choose_keys(batch, now_s, if_due=if_due)):
             return
         if not has_entrypoint:
             with suppress(BadRecord):
@@ -95,6 +94,27 @@ class Redrives:
         scope = KeyScope(quotas=quotas, stream=stream)
         if not self._drain(scope, context, send, used_s=now_s - started_s) and if_due:
             self._paused_until_s = now_s + PAUSE_FACTOR * (clock.monotonic_s() - now_s)
+
+    def _may_try_due_keys(self, batch: Batch, now_s: float) -> bool:
+        if self._runner.policies.drops_by_default:
+            return False  # Each run may drop a few records for a broken handler.
+        if batch.budget.invocation.is_cold:
+            return False  # The batch may be a retry after its redrive ended a process.
+        return now_s >= self._paused_until_s
+
+    def _choose_keys(self, batch: Batch, now_s: float, *, if_due: bool) -> dict[ParkedKey, int]:
+        """Return how many records of each key to redrive, and note the attempt."""
+        from shardlane.parking.redrive.eligibility import may_drain
+
+        now_ms = self._runner.clock.wall_ms()
+        tried_s = {key: at_s for key, at_s in self._tried_s.items() if now_s < at_s + RETRY_S}
+        quotas = {
+            key: quota
+            for key, quota in batch.settlement.drain_quotas().items()
+            if may_drain(key, now_ms, if_due=if_due and key.key not in tried_s)
+        }
+        self._tried_s = tried_s | {key.key: now_s for key in quotas}
+        return quotas
 
     def _drain(self, scope: KeyScope, context: Any, send: Send, *, used_s: float) -> bool:
         """Return whether any record was handled."""

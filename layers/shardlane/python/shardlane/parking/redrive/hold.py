@@ -161,12 +161,20 @@ class Hold:
             self._end_lifted()
         return self.has_ended
 
-    def fail(self, failure: Failure, now_ms: float, *, others_succeed: bool = False) -> None:
+    def fail(
+        self,
+        failure: Failure,
+        now_ms: float,
+        *,
+        others_succeed: bool = False,
+        is_drain: bool = False,
+    ) -> None:
         """Store the failure of the page's first record, and release the key.
 
         A sink that throttles or fails now and then would otherwise cost a busy key a minute for
         each error. So an outage error leaves a key due if it has just made progress, and does not
-        lengthen its wait if ``others_succeed`` in the same run.
+        lengthen its wait if ``others_succeed`` in the same run. Neither a probe nor a batch's
+        attempt on a due key postpones the key's next scheduled attempt.
         """
         self.has_ended, self.report.end, self.report.reason = True, End.FAILED, failure.reason
         record = _failed(self.page[0], failure.reason, failure.traceback)
@@ -175,14 +183,16 @@ class Hold:
         if failure.is_outage and is_flowing:
             self.pause(now_ms)
             return
+        if self.is_probe or (is_drain and not (self.before.flowing or self.has_progressed)):
+            self.release(self.before.tries, flowing=False)
+            return
         tries = UNTRIED if self.has_progressed else self.before.tries
         if self.attempt is Attempt.EARLY or (failure.is_outage and others_succeed):
             # The wait starts again, but it does not grow.
             tries = tries._replace(times=max(0, tries.times - 1))
-        if not self.is_probe:
-            tries = replace(self.key, tries=tries).after_failure(now_ms)
-            if failure.is_outage and tries.times == 1:
-                tries, self.is_due_soon = self.key.spread(tries), True
+        tries = replace(self.key, tries=tries).after_failure(now_ms)
+        if failure.is_outage and tries.times == 1:
+            tries, self.is_due_soon = self.key.spread(tries), True
         self.release(tries, flowing=False)
 
     def note_timeout(

@@ -271,8 +271,12 @@ class Redrive:
         hold.remove(outcome.settled)
         hold.report.handled += outcome.settled
         if outcome.failure is not None:
-            others_succeed = self._credit.successes > 0
-            hold.fail(outcome.failure, self._timer.now_ms(), others_succeed=others_succeed)
+            hold.fail(
+                outcome.failure,
+                self._timer.now_ms(),
+                others_succeed=self._credit.successes > 0,
+                is_drain=self.scope.is_drain,
+            )
         elif not hold.lift() and self._held.quota_left(hold) <= 0:
             self._held.pause(hold)
 
