@@ -21,8 +21,8 @@ SinkResults = dict[str, dict[str, SinkResult]]
 def incident_table(results: Results, shards: int | None = None) -> Table:
     groups = [
         Group(
-            f"{INCIDENTS[name].title}; fixed after {_duration(INCIDENTS[name].fixed_s)}",
-            _traffic(name, INCIDENTS[name], shards),
+            f"{_title(INCIDENTS[name], shards)}; fixed after {_duration(INCIDENTS[name].fixed_s)}",
+            f"{name}, {INCIDENTS[name].records_per_s} records/s",
             [_row(label, result) for label, result in by_consumer.items()],
         )
         for name, by_consumer in results.items()
@@ -44,8 +44,8 @@ def incident_table(results: Results, shards: int | None = None) -> Table:
 def sink_table(results: SinkResults, shards: int | None = None) -> Table:
     groups = [
         Group(
-            SINK_INCIDENTS[name].title,
-            _traffic(name, SINK_INCIDENTS[name], shards),
+            _title(SINK_INCIDENTS[name], shards),
+            f"{name}, {SINK_INCIDENTS[name].records_per_s} records/s",
             [_sink_row(label, result) for label, result in by_consumer.items()],
         )
         for name, by_consumer in results.items()
@@ -71,9 +71,9 @@ def write_incidents(folder: Path, results: Results, sinks: SinkResults, seed: in
     return path
 
 
-def _traffic(name: str, incident: Incident | SinkIncident, shards: int | None) -> str:
+def _title(incident: Incident | SinkIncident, shards: int | None) -> str:
     shards = shards or incident.shards
-    return f"{name}, {incident.records_per_s} records/s" + (f", {shards} shards" * (shards > 1))
+    return f"{incident.title}; {shards} shards" if shards > 1 else incident.title
 
 
 def _row(label: str, result: IncidentResult) -> Row:

@@ -97,5 +97,5 @@ def test_batches_stop_draining_a_key_a_minute_after_its_sink_has_died():
             simulation.put(["key"])
             simulation.run(1)
             calls.append(sum(each.calls for each in simulation.records))
-    assert calls[70] < calls[110]
-    assert calls[130] == calls[-1]
+    assert calls[110] - calls[70] > 40
+    assert calls[-1] - calls[130] <= 10  # The key is due once, and that attempt has its retries.
