@@ -42,7 +42,9 @@ def test_an_incident_can_have_several_shards(monkeypatch, tmp_path, capsys):
     assert main(["poison", *options]) == 0
     assert "4 shards" in capsys.readouterr().out
     results = json.loads((tmp_path / "incidents.json").read_text())["incidents"]["tenant-down"]
-    assert results["Powertools + bisect"]["discarded"] == 10
+    ours, _, bisecting = results.values()
+    assert (ours["unhandled"], ours["out_of_order"], ours["max_parked_keys"]) == (0, 0, 1)
+    assert bisecting["unhandled"] == bisecting["discarded"] > 0
 
 
 @pytest.mark.parametrize("options", [["--shards", "2"], ["--incident", "crash", "--shards", "0"]])
