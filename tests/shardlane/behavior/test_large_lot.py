@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardlane import BadRecord, FailurePolicy, Park
+from shardlane import BadRecord, FailurePolicy, HandlerTimeout, Park
 from shardlane.handling import parking_limits
 from shardlane.parking.keys import Tries
 from tests.shardlane.behavior.consumers import Sink
@@ -38,7 +38,7 @@ async def test_records_wait_in_the_stream_and_are_handled_after_the_fix(consumer
     assert sorted(set(sink.committed)) == list(range(COUNT))
 
 
-@pytest.mark.parametrize("error", [BadRecord, Park])
+@pytest.mark.parametrize("error", [BadRecord, Park, HandlerTimeout])
 async def test_a_record_that_is_known_to_be_bad_does_not_wait(consumer, error, caplog):
     consumer.put_each(range(COUNT))
     assert await new_keys(consumer, error, 25) == COUNT

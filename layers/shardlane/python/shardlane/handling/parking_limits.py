@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
-from shardlane.errors import BadRecord
+from shardlane.errors import BadRecord, HandlerTimeout, ProcessCrashed
 from shardlane.handling.credit import Credit
 from shardlane.policy import Park, Policies
 from shardlane.record import Record
@@ -147,8 +147,12 @@ def record_id(record: Record) -> tuple[str, int]:
 
 
 def _is_unexplained(candidate: Candidate) -> bool:
-    """Return whether the error is known neither as an outage nor as the record's own fault."""
-    return not (candidate.is_outage or isinstance(candidate.error, BadRecord | Park))
+    """Return whether the error is known neither as an outage nor as the record's own fault.
+
+    A hang or a crash must not wait either, because it ends the process that measures the wait.
+    """
+    explained = BadRecord | Park | HandlerTimeout | ProcessCrashed
+    return not (candidate.is_outage or isinstance(candidate.error, explained))
 
 
 def _age_ms(record: Record, now_ms: float) -> float:
