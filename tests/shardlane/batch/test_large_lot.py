@@ -53,7 +53,9 @@ def plain(count):
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, {"workers": 8}, {"bulk_size": 100, "handler": fail_all}], ids=str
+    "settings",
+    [{}, {"workers": 8}, {"bulk_size": 100, "handler": fail_all}],
+    ids=["one", "threads", "bulk"],
 )
 def test_the_shard_advances_within_ten_retries(settings):
     counts = deliveries(*deploy(2_000, **settings), plain(FIRST_CREDIT + 4), pause_s=2)
