@@ -103,7 +103,7 @@ async def test_a_redrive_attempts_most_keys_of_a_dead_tenant_once(consumer):
     consumer.put_each(range(40))
     policy = FailurePolicy.park(consumer.lot)
     await consumer.run(Sink(dict.fromkeys(range(40), ValueError)), on_failure=policy)
-    await consumer.run(sink := Sink(dict.fromkeys(range(40), Unavailable)), 75, on_failure=policy)
+    await consumer.run(sink := Sink(dict.fromkeys(range(40), Unavailable)), 65, on_failure=policy)
     calls = Counter(n for (n,) in sink.calls)
     assert len(calls) == 40
     assert list(calls.values()).count(1) >= 36

@@ -16,6 +16,7 @@ from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.batch.state import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.formats import aggregate
+from shardlane.handling.parking_limits import ParkingLimits
 from shardlane.handling.settlement import Settlement
 from shardlane.parking.lot import Lookup, OpenLot, Settled
 from shardlane.parking.redrive.run import Redrive
@@ -193,7 +194,7 @@ def drops_are_not_counted(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Settlement, "_admits_new_key", lambda *_: True)
+    patch.setattr(ParkingLimits, "_admits_new_key", lambda *_: True)
 
 
 def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:

@@ -285,7 +285,9 @@ async def test_an_outage_is_not_poison_and_passes(stage: Stage) -> None:
     stage.seen.clear()
     await asyncio.sleep(20)
     handled = Counter(each.key for each in stage.seen)
-    assert handled == {f"key-{key}": 3 for key in range(30) if f"key-{key}" not in quarantined}
+    still_parked = {key.key for key in store.keys("app")}
+    assert still_parked <= quarantined
+    assert handled == {f"key-{key}": 3 for key in range(30) if f"key-{key}" not in still_parked}
 
 
 async def test_a_full_lot_holds_up_the_next_key(stage: Stage) -> None:

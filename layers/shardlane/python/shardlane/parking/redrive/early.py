@@ -15,7 +15,6 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
-from functools import cached_property
 
 from shardlane.parking.keys import HOUR_MS, MINUTE_MS, ParkedKey
 from shardlane.parking.lot import OpenLot
@@ -59,6 +58,7 @@ class EarlyRetries:
         self._item = f"{lot.consumer}#early#{scope.stream or ''}"
         self._minute = int(now_ms() // MINUTE_MS)
         self._waiting: defaultdict[str, dict[str, ParkedKey]] = defaultdict(dict)
+        self._known_state: _State | None = None
         self._revisited: set[str] = set()
         self._failures: Counter[str] = Counter()
         """Consecutive early failures by class."""
@@ -104,7 +104,7 @@ class EarlyRetries:
                 candidates += self._rotate(keys)
         if not candidates:
             return []
-        self._state = self._read_state()
+        self._known_state = self._read_state()
         if self._state.probed_minute == self._minute:
             return []
         self._state.probed_minute = self._minute
@@ -139,9 +139,11 @@ class EarlyRetries:
         count = min(len(keys), MAX_PROBES)
         return [keys[(self._minute * count + index) % len(keys)] for index in range(count)]
 
-    @cached_property
+    @property
     def _state(self) -> _State:
-        return self._read_state()
+        # In Python 3.11, cached_property would make all runs of the process wait for this request.
+        self._known_state = self._known_state or self._read_state()
+        return self._known_state
 
     def _read_state(self) -> _State:
         text, now_ms = self._lot.call(self._lot.store.sweep_state, self._item), self._now_ms()
