@@ -204,8 +204,9 @@ class Drive:
         since_ms = max(self._evidence.began_ms.values()) // 1
 
         def done() -> bool:
+            # One function publishes each value twice: with and without its name.
             whose = {
-                each.dimensions
+                tuple(pair for pair in each.dimensions if pair[0] != "function")
                 for each in list(self._evidence.data)
                 if each.name == name and each.value >= least and each.at_ms >= since_ms
             }
