@@ -1,16 +1,18 @@
 """A record that waits for a large parking lot uses up neither its retries nor its retention."""
 
+import threading
 from contextlib import suppress
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import PartialFailure
+from shardlane import FailurePolicy, PartialFailure
 from shardlane.handling import parking_limits
 from shardlane.parking.keys import Tries
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import parked, parked_key
 from tests.support.entries import Context, entry, reported
+from tests.support.faulty_store import hooked
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment
 from tests.support.stepped_clock import SteppedClock
@@ -103,3 +105,28 @@ def test_a_function_that_raises_instead_of_reporting_advances(chunk):
             function({"Records": entries}, Context())
         deployment.clock.now_s += 2
     assert len(deployment.store.keys("orders", 10_000)) == 2_000 + len(entries)
+
+
+def test_a_repeated_batch_advances_while_a_worker_parks_its_first_record_again(monkeypatch):
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", FIRST_CREDIT)
+    is_judged, store = threading.Event(), MemoryParkingStore()
+
+    def before_request(name):
+        if name == "count_keys":
+            is_judged.set()
+        elif name == "park_behind":
+            assert is_judged.wait(30)
+
+    deployment = Deployment(
+        hooked(store, before_request),
+        lambda lot: FailurePolicy.park(lot, attempts=1),
+        clock=SteppedClock(ARRIVAL_S),
+        workers=2,
+    )
+    function, entries = deployment.function(fail), plain(FIRST_CREDIT + 1)
+    function({"Records": entries[:-1]}, Context())
+    for _ in range(2):
+        is_judged.clear()
+        deployment.clock.now_s += 100
+        response = function({"Records": entries[-2:]}, Context())
+    assert reported(response) is None

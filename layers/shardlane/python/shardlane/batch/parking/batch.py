@@ -150,8 +150,12 @@ class BatchParking:
         """
         batch, records, budget = self.batch, self.batch.records, self.batch.budget
         start = budget.invocation.lowest_number
-        if int(records.sequence_numbers[0]) == start and batch.first_unsettled < records.first_end:
-            return str(start) if position < records.first_end else None
+        if int(records.sequence_numbers[0]) == start:
+            if position < records.first_end:
+                return str(start)
+            # Another worker may still be parking the first record behind its key.
+            if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
+                return None
         return None if budget.shared.unsettled else f"after {start}"
 
     def _hold_ms(self, position: int) -> float:
