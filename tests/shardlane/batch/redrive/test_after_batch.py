@@ -82,6 +82,25 @@ def test_a_key_that_fails_slowly_rarely_delays_the_stream(call_s):
     assert 0 < sum(delays_s) <= (1_200 + sum(delays_s)) / 20 + call_s
 
 
+def test_a_slow_failure_does_not_repeat_in_every_batch_while_another_key_drains():
+    deployment, slow_calls = Deployment(), []
+    clock, fixed_s = deployment.clock, deployment.clock.now_s + 15
+
+    def handler(record):
+        if clock.now_s > fixed_s and record.partition_key == "slow":
+            slow_calls.append(record)
+            clock.now_s += 31
+        if clock.now_s < fixed_s or record.partition_key == "slow":
+            raise KeyError("rejected")
+
+    function, pairs = deployment.function(handler), [("busy", 0), ("slow", 0)]
+    function(event_from(pairs[:1] * 50 + pairs), Context(300_000))
+    clock.now_s += 20
+    for number in range(10):
+        function(event_from(pairs, 100 + 2 * number), Context(300_000))
+    assert len(slow_calls) == 1
+
+
 class Killed(BaseException):
     """Stands for the end of the process."""
 

@@ -41,7 +41,7 @@ class Redrives:
         self._runner = runner
         self._metrics = metrics
         self._tried_s: dict[str, float] = {}
-        """When a batch last redrove each key. Threads replace it instead of changing it."""
+        """When a batch's redrive of each key ended. Threads replace it instead of changing it."""
         self._paused_until_s = -math.inf
         """Until then, batches redrive only flowing keys."""
         self.batch_size = _batch_size(os.environ) or max(DEFAULT_BATCH_SIZE, runner.bulk_size or 0)
@@ -92,8 +92,11 @@ class Redrives:
             with suppress(BadRecord):
                 stream = batch.records.record(0).stream
         scope = KeyScope(quotas=quotas, stream=stream)
-        if not self._drain(scope, context, send, used_s=now_s - started_s) and if_due:
-            self._paused_until_s = now_s + PAUSE_FACTOR * (clock.monotonic_s() - now_s)
+        has_handled = self._drain(scope, context, send, used_s=now_s - started_s)
+        ended_s = clock.monotonic_s()
+        self._tried_s = self._tried_s | {key.key: ended_s for key in quotas}
+        if if_due and not has_handled:
+            self._paused_until_s = now_s + PAUSE_FACTOR * (ended_s - now_s)
 
     def _may_try_due_keys(self, batch: Batch, now_s: float) -> bool:
         if self._runner.policies.drops_by_default:
@@ -103,18 +106,17 @@ class Redrives:
         return now_s >= self._paused_until_s
 
     def _choose_keys(self, batch: Batch, now_s: float, *, if_due: bool) -> dict[ParkedKey, int]:
-        """Return how many records of each key to redrive, and note the attempt."""
+        """Return how many records of each key to redrive, and forget old attempts."""
         from shardlane.parking.redrive.eligibility import may_drain
 
         now_ms = self._runner.clock.wall_ms()
         tried_s = {key: at_s for key, at_s in self._tried_s.items() if now_s < at_s + RETRY_S}
-        quotas = {
+        self._tried_s = tried_s
+        return {
             key: quota
             for key, quota in batch.settlement.drain_quotas().items()
             if may_drain(key, now_ms, if_due=if_due and key.key not in tried_s)
         }
-        self._tried_s = tried_s | {key.key: now_s for key in quotas}
-        return quotas
 
     def _drain(self, scope: KeyScope, context: Any, send: Send, *, used_s: float) -> bool:
         """Return whether any record was handled."""
