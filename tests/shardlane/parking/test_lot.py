@@ -76,7 +76,8 @@ def test_replays_count_as_settled() -> None:
     opened(store).park_first(record(0), "boom", 3)
     opened(store).park_behind([record(1), record(2)])
     settled = opened(store).park_behind([record(each) for each in range(5)])
-    assert settled == Settled(indexes=(0, 1, 2, 3, 4), lifted=False)
+    assert (settled.indexes, settled.lifted) == ((0, 1, 2, 3, 4), False)
+    assert settled.has_replays
     assert places(store) == [sequence(each) for each in range(5)]
 
 
@@ -93,7 +94,8 @@ def test_replays_are_settled_even_if_the_key_was_lifted_meanwhile() -> None:
 
     store = Lifting()
     opened(store).park_first(record(0), "boom", 3)
-    assert opened(store).park_behind([record(0), record(1)]) == Settled(indexes=(0,), lifted=True)
+    settled = opened(store).park_behind([record(0), record(1)])
+    assert (settled.indexes, settled.lifted) == ((0,), True)
 
 
 def test_a_transaction_takes_as_many_bytes_as_fit_and_at_least_one_record() -> None:
@@ -120,7 +122,8 @@ def test_park_first_is_repeated_until_the_store_answers(failure: str) -> None:
 def test_park_behind_is_repeated_until_the_store_answers(failure: str) -> None:
     outage = Outage(**{failure: 1})
     opened(outage.store).park_first(record(0), "boom", 3)
-    assert opened(outage.store).park_behind([record(1), record(2)]) == Settled((0, 1), False)
+    settled = opened(outage.store).park_behind([record(1), record(2)])
+    assert (settled.indexes, settled.lifted) == ((0, 1), False)
     assert places(outage.memory) == [sequence(0), sequence(1), sequence(2)]
 
 

@@ -106,12 +106,17 @@ class Killed(BaseException):
 
 
 @pytest.mark.parametrize(("call_s", "max_repeats"), [(0, 5), (30, 1)], ids=["crash", "timeout"])
-def test_due_keys_that_end_the_process_do_not_block_the_stream(monkeypatch, call_s, max_repeats):
+@pytest.mark.parametrize("is_warm", [False, True], ids=["cold", "warm"])
+def test_due_keys_that_end_the_process_do_not_block_the_stream(
+    monkeypatch, call_s, max_repeats, is_warm
+):
     monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "127.0.0.1:1")
     first, keys = Deployment(), [(f"key-{number}", 0) for number in range(20)]
     store, clock = first.store, first.clock
 
     def handler(record):
+        if record.partition_key == "healthy":
+            return
         if not clock.now_s > deployed_s:
             raise KeyError("rejected")
         clock.now_s += call_s
@@ -130,5 +135,7 @@ def test_due_keys_that_end_the_process_do_not_block_the_stream(monkeypatch, call
             except Killed:
                 repeats[-1] += 1
                 function = Deployment(store, clock=clock).function(handler)
+                if is_warm:  # Another shard's batch reaches the new process first.
+                    function(event_from([("healthy", 0)]), Context(30_000))
     assert (max(repeats), sum(repeats)) == (1, max_repeats)
     assert first.parked() == {key: 6 for key, _ in keys}

@@ -313,6 +313,8 @@ def test_a_record_that_a_batch_has_twice_is_parked_behind_its_key_once(
     first, second, third = (Record.from_event(entry(position, "alice")) for position in range(3))
     lot.park_first(first, "boom", 1)
     assert lot.park_behind([second, second, third]) == Settled((0,), lifted=False)
-    assert lot.park_behind([second, third, third]) == Settled((0, 1), lifted=False)
+    assert lot.park_behind([second, third, third]) == Settled(
+        (0, 1), lifted=False, has_replays=True
+    )
     places = [each.sequence_number for each in dynamodb.parked(CONSUMER, ALICE)]
     assert places == [sequence(position) for position in range(3)]

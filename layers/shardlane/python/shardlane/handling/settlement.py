@@ -77,6 +77,8 @@ class Settlement:
         self._limits = ParkingLimits(policies, credit, window_s)
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
+        self.has_replays = False
+        """Whether an earlier delivery had already parked one of the records."""
 
     # --- before the handler -----------------------------------------------------------------
 
@@ -105,6 +107,8 @@ class Settlement:
         assert self.lot is not None  # Only a policy with a lot parks keys.
         settled, key = self.lot.park_behind(records), records[0].order_key
         seen = None if self._found is None else self._found.keys.get(key)
+        if settled.has_replays:
+            self.has_replays = True
         if settled.lifted:
             self.parked_keys.discard(key)
         elif seen is not None and seen.holder is None:

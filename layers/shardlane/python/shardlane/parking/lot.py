@@ -139,6 +139,8 @@ class Settled(NamedTuple):
     """The records that are now in the lot."""
     lifted: bool
     """Whether the key is no longer parked, so that the others must be handled in order."""
+    has_replays: bool = False
+    """Whether some of them were in the lot already."""
 
 
 class LostOwnership(StoreUnavailable):
@@ -337,7 +339,7 @@ class OpenLot:
         while pending:
             result = self._write_behind(pending)
             if result.lifted:
-                return Settled(tuple(sorted(replays)), lifted=True)
+                return Settled(tuple(sorted(replays)), lifted=True, has_replays=bool(replays))
             if not result.already_parked:
                 break
             indexes = list(pending)
@@ -350,7 +352,7 @@ class OpenLot:
                 else:
                     replays.append(index)
                     del pending[index]
-        return Settled(tuple(sorted([*replays, *pending])), lifted=False)
+        return Settled(tuple(sorted([*replays, *pending])), lifted=False, has_replays=bool(replays))
 
     def _park_large_behind(self, parked: Parked) -> Settled:
         # Checking first avoids uploading the payload of a replay.
@@ -361,7 +363,7 @@ class OpenLot:
                 return Settled((), lifted=True)
             if not result.already_parked:
                 break
-        return Settled((0,), lifted=False)
+        return Settled((0,), lifted=False, has_replays=placed is None)
 
     def _write_behind(self, pending: dict[int, Parked]) -> Behind:
         """Write the records. A large transaction that is throttled loses its second half, which

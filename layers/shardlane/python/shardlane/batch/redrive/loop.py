@@ -54,13 +54,14 @@ class Redrives:
         return _run(open_redrive(entries, self._runner, context, self._metrics()), send)
 
     def pause_after_timeout(self, batch: Batch) -> None:
-        """Begin with a pause if the previous process may have hung while it redrove a key of this
-        batch. Otherwise each due key that hangs would cost the stream a timeout."""
+        """Begin a pause if this batch is repeated, and a process may have hung while it redrove one
+        of its keys. Otherwise each due key that hangs would cost the stream a timeout."""
         invocation, clock = batch.budget.invocation, self._runner.clock
-        if not (invocation.is_cold and (keys := batch.settlement.seen_keys(batch.records.keys))):
+        if not (batch.settlement.has_replays and invocation.in_lambda):
             return
         from shardlane.parking.redrive.eligibility import was_abandoned
 
+        keys = batch.settlement.seen_keys(batch.records.keys)
         if any(was_abandoned(key, clock.wall_ms(), 1000 * invocation.timeout_s) for key in keys):
             self._paused_until_s = clock.monotonic_s() + PAUSE_FACTOR * invocation.timeout_s
 
@@ -101,8 +102,8 @@ class Redrives:
     def _may_try_due_keys(self, batch: Batch, now_s: float) -> bool:
         if self._runner.policies.drops_by_default:
             return False  # Each run may drop a few records for a broken handler.
-        if batch.budget.invocation.is_cold:
-            return False  # The batch may be a retry after its redrive ended a process.
+        if batch.settlement.has_replays:
+            return False  # The batch may be repeated because its redrive ended a process.
         return now_s >= self._paused_until_s
 
     def _choose_keys(self, batch: Batch, now_s: float, *, if_due: bool) -> dict[ParkedKey, int]:
