@@ -1,13 +1,16 @@
 """Consecutive deliveries in Lambda, where a timeout ends the process. Time is virtual."""
 
 import asyncio
+import math
 import os
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
+from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
 
 from shardlane import Drop, FailurePolicy, Outage, PartialFailure
 from shardlane.errors import HandlerTimeout, StoreUnavailable
+from shardlane.handling import parking_limits
 from shardlane.parking.redrive import redrive_event
 from tests.shardlane.batch.function import HANG, TIMEOUT, aggregate, drop, hangs, rows
 from tests.support.parking_function import event_from
@@ -352,3 +355,23 @@ def test_a_redrive_separates_the_keys_of_a_call_that_it_had_no_time_to_split(dep
         function.now_s += 3_600
         function.invoke(redrive_event())
     assert (set(function.committed), list(function.parked())) == (set(range(8)) - {3}, ["k3"])
+
+
+def test_timeouts_do_not_restart_the_wait_for_a_large_lot(deploy, monkeypatch):
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", 100)
+    monkeypatch.setattr(parking_limits, "MAX_BLOCKED_AGE_MS", math.inf)
+    ends, pairs = [], [(f"k{n}", -1 - n) for n in range(400)]
+
+    def seconds(n):  # Every row fails, and in every fourth delivery a later one hangs.
+        return HANG if n < -101 and len(ends) % 4 == 1 else 0.01
+
+    function = deploy(seconds, lambda lot: FailurePolicy.park(lot, attempts=1))
+    assert function.invoke(event_from(pairs)) == 100
+    while "k100" not in function.parked() and len(ends) < 20:
+        function.now_s += 10
+        try:
+            ends.append(function.invoke(event_from(pairs[100:], 100)))
+        except BatchProcessingError:
+            ends.append(100)
+    assert TIMEOUT in ends
+    assert "k100" in set(function.parked())

@@ -8,6 +8,7 @@ key. Dropping cannot be undone and never uses that credit.
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
@@ -43,6 +44,7 @@ class Credit:
         self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
         self._blocked: OrderedDict[str, tuple[float, int]] = OrderedDict()
         """Since when, and for how many deliveries, each record has waited for a large lot."""
+        self._has_inherited = False
 
     def handled(self, count: int) -> None:
         """Add the credit for records that were handled since the last call."""
@@ -83,8 +85,8 @@ class Credit:
     def inherit(self, balance: int) -> None:
         """Continue with the balance of a process that ended, unless this one has earned its own."""
         with self._lock:
-            if not self.successes:
-                self._earned = min(self._earned, balance)
+            if not self.successes and balance < self._earned:
+                self._earned, self._has_inherited = balance, True
 
     def is_short(self, *, outage: bool) -> bool:
         """Return whether another success is needed to pay for such a failure."""
@@ -93,10 +95,15 @@ class Credit:
 
     def has_waited(self, sequence_number: str, *, is_new_delivery: bool) -> bool:
         """Note that a Kinesis record blocks its shard because the lot is large, and return whether
-        it has done so for as long as it would in an outage."""
+        it has done so for as long as it would in an outage.
+
+        The first wait after ``inherit`` is over. The process that ended may have measured most of
+        it, and the hangs of other records could otherwise restart it indefinitely.
+        """
         with self._lock:
             now_s = self.now_s()
-            since_s, deliveries = self._blocked.get(sequence_number, (now_s, 0))
+            start_s, self._has_inherited = -math.inf if self._has_inherited else now_s, False
+            since_s, deliveries = self._blocked.get(sequence_number, (start_s, 0))
             deliveries += is_new_delivery
             _remember(self._blocked, sequence_number, (since_s, deliveries))
             return now_s >= since_s + MAX_INTERVAL_S or deliveries >= MAX_BLOCKED_DELIVERIES
