@@ -1,8 +1,9 @@
 """The consumer of ``shardlane-lab verify``. It fails on request, and logs what Lambda delivers.
 
 A record's ``faults`` field maps a consumer's label to the way in which that consumer fails on it.
-An outage ends at ``outage_until_ms``. Every other fault lasts until an operator redrives the
-record, so no result depends on how soon Lambda delivers it.
+An outage ends at ``outage_until_ms``, but for the mapping not before it has caused a retry. Every
+other fault lasts until an operator redrives the record, so no result depends on how soon Lambda
+delivers it.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ processor = KeyedBatchProcessor(on_failure=failure_policy(os.environ))
 process_id = uuid.uuid4().hex
 attempts: Counter[int] = Counter()
 invocation: dict[str, str] = {}
+outage_numbers: set[int] = set()
+reported_numbers: set[int] = set()
 
 
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
@@ -52,6 +55,7 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     )
     response = process(event, context)
     reported = [numbers[each["itemIdentifier"]] for each in response["batchItemFailures"]]
+    reported_numbers.update(reported)
     error = response.get("shardlane", {}).get("redrive", {}).get("error", "")
     log("end", reported=min(reported, default=None), error=error)
     return response
@@ -66,7 +70,8 @@ def handle(record: Record) -> None:
     values = record.json()
     seq, fault = values["seq"], values.get("faults", {}).get(LABEL)
     attempts[seq] += 1
-    if fault == "outage" and time.time() * 1000 < values["outage_until_ms"]:
+    if fault == "outage" and is_down(values["outage_until_ms"]):
+        outage_numbers.add(seq)
         raise Outage("the dependency is unavailable")
     if invocation["source"] != "operator":
         if fault == "bad" or (fault == "flaky" and attempts[seq] <= FLAKY_FAILURES):
@@ -80,6 +85,11 @@ def handle(record: Record) -> None:
             log("crash", seq=seq)
             os._exit(1)
     log("handled", seq=seq)
+
+
+def is_down(until_ms: float) -> bool:
+    needs_retry = invocation["source"] == "mapping" and not outage_numbers & reported_numbers
+    return needs_retry or time.time() * 1000 < until_ms
 
 
 def source_of(entry: dict[str, Any]) -> str:
