@@ -13,7 +13,7 @@ from shardlane.consumer.leases import access
 from shardlane.consumer.parking.client import LotClient
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
-from shardlane.parking.lot import LostOwnership
+from shardlane.parking.lot import LostOwnership, Settled
 from shardlane.parking.stores import First
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER
 from tests.shardlane.consumer.contract.test_boto3_port import until
@@ -111,7 +111,7 @@ def test_keys_share_a_transaction_and_each_gets_its_own_result(rig):
     assert rig.together(first("a"), first("b")) == [First.PARKED] * 2
     assert len(rig.sent) == 1
     results = rig.together(behind("a", 2, 3), first("b", 2), behind("lifted", 1), first("c"))
-    assert results == [((0, 1), False), First.KEY_IS_PARKED, ((), True), First.PARKED]
+    assert results == [Settled((0, 1), False), First.KEY_IS_PARKED, Settled((), True), First.PARKED]
     assert rig.depths == {"a": 3, "b": 1, "c": 1}
 
 
