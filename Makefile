@@ -27,7 +27,8 @@ OUT ?= out/demo
 demo: setup ## Compare the four consumers on this machine: two rounds of 20 s, report in out/demo
 	@$(BIN)/shardlane-lab demo --seconds $(SECONDS) --out $(OUT)
 
-PYTEST := $(BIN)/python -m pytest -n 3 --dist loadscope --no-loadscope-reorder
+# Many tests wait for other processes, so it takes four workers to keep two cores busy.
+PYTEST := $(BIN)/python -m pytest -n 4 --dist loadscope --no-loadscope-reorder
 test: setup ## Run the test suite, and list the slowest tests
 	@$(PYTEST) --durations=25
 
