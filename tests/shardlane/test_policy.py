@@ -17,8 +17,8 @@ from shardlane import (
     SettingsError,
     failure_policy,
 )
-from shardlane.handling.tracebacks import MAX_REASON_CHARACTERS, reason_of
 from shardlane.policy import Action, Policies, Verdict
+from shardlane.support.tracebacks import MAX_REASON_CHARACTERS, reason_of
 
 
 def test_attempts_are_bounded_and_then_the_policy_acts() -> None:

@@ -11,7 +11,7 @@ from typing import get_args
 
 from pydantic import TypeAdapter, ValidationError
 
-from shardlane.handling.tracebacks import validation_summary
+from shardlane.support.tracebacks import validation_summary
 from shardlane_cli.common.files import read_json
 from shardlane_lab.experiment.poison import (
     REMEDY_RETRIES,

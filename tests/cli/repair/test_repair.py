@@ -9,10 +9,10 @@ import pytest
 
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.handling.order_key import EarlierRecordParked
-from shardlane.handling.tracebacks import reason_of
 from shardlane.parking.dynamodb.table import Table
 from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import key_hash
+from shardlane.support.tracebacks import reason_of
 from tests.cli.incident import (
     WORKER,
     bad,

@@ -8,6 +8,6 @@ policy_attribute = moved_names(
     "shardlane.policy",
     {
         "failure_policy": "shardlane:failure_policy",
-        "MOST_REASON_CHARACTERS": "shardlane.handling.tracebacks:MAX_REASON_CHARACTERS",
+        "MOST_REASON_CHARACTERS": "shardlane.support.tracebacks:MAX_REASON_CHARACTERS",
     },
 )

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from shardlane.errors import BadRecord, HandlerTimeout, is_transient
-from shardlane.handling.tracebacks import cause_of
+from shardlane.support.tracebacks import cause_of
 
 OutagePredicate = Callable[[Exception], bool | None]
 """Returns True for an outage, False for a bad record, or None to apply the built-in rules."""

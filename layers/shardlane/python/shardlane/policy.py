@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from shardlane.backoff import Backoff as Backoff
 from shardlane.errors import BadRecord, HandlerTimeout, SettingsError
-from shardlane.handling.tracebacks import (
+from shardlane.outage import Outage, OutagePredicate, is_outage
+from shardlane.support.tracebacks import (
     MAX_REASON_CHARACTERS,
     MAX_TRACEBACK_BYTES,
     TracebackLimiter,
     one_line,
     traceback_of,
 )
-from shardlane.handling.tracebacks import reason_of as reason_of
-from shardlane.outage import Outage, OutagePredicate, is_outage
+from shardlane.support.tracebacks import reason_of as reason_of
 from shardlane.support.validation import check_callable, check_choice, check_integer, invalid
 
 if not TYPE_CHECKING:

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from shardlane.errors import BadRecord
-from shardlane.handling.tracebacks import validation_summary
+from shardlane.support.tracebacks import validation_summary
 from shardlane.support.validation import check_integer
 
 if TYPE_CHECKING:

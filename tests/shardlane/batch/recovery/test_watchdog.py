@@ -112,7 +112,7 @@ def test_interrupt_on_timeout_keeps_the_process_and_drops_nothing_in_an_outage(t
 def test_reading_a_stack_survives_a_garbage_collection():
     program = """
 import gc, threading
-from shardlane.handling.tracebacks import stack_of
+from shardlane.support.tracebacks import stack_of
 
 for threshold in range(1, 40):
     gc.collect(0)

@@ -25,10 +25,10 @@ from shardlane.batch.scheduling.bulk import BulkCalls, next_of_call
 from shardlane.batch.scheduling.picker import Picker
 from shardlane.batch.scheduling.results import Attempts, Results
 from shardlane.handling.settlement import Settlement
-from shardlane.handling.tracebacks import stack_of, stack_of_error
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import Action, Drop, Verdict
 from shardlane.record import stream_order
+from shardlane.support.tracebacks import stack_of, stack_of_error
 
 MAX_NOTED_CALLS = 16
 """Each noted call costs a delivery, and in an outage every worker has one."""

@@ -48,9 +48,9 @@ from shardlane.consumer.threads import loop_clock
 from shardlane.handling.calls import Call, bound_to, is_async
 from shardlane.handling.credit import Credit
 from shardlane.handling.order_key import KeyFunction
-from shardlane.handling.tracebacks import TracebackLimiter
 from shardlane.parking.contract import OwnerCheck
 from shardlane.policy import Policies
+from shardlane.support.tracebacks import TracebackLimiter
 
 _log = logging.getLogger("shardlane.consumer.subscription")
 

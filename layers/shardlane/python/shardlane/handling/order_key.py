@@ -24,8 +24,8 @@ from uuid import UUID
 
 from shardlane.errors import BadRecord, ParkingError
 from shardlane.handling.rules import EarlierRecordParked
-from shardlane.handling.tracebacks import note_missing_key
 from shardlane.record import Record
+from shardlane.support.tracebacks import note_missing_key
 
 if TYPE_CHECKING:
     from shardlane.parking.keys import ParkedKey

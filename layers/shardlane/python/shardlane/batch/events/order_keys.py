@@ -12,9 +12,9 @@ from shardlane.batch.events.records import EventRecords
 from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.errors import BadRecord, StoreUnavailable
 from shardlane.handling.settlement import Settlement
-from shardlane.handling.tracebacks import reason_of
 from shardlane.policy import Policies
 from shardlane.record import Record, is_of_whole_record, value_of
+from shardlane.support.tracebacks import reason_of
 
 if TYPE_CHECKING:  # Only a function with key= or with a table loads these modules.
     from shardlane.handling.order_key import KeyFunction, Names

@@ -12,9 +12,9 @@ from shardlane.batch.state import Batch
 from shardlane.clock import Clock
 from shardlane.errors import ParkingError, ProcessCrashed
 from shardlane.handling.settlement import Settlement, is_late
-from shardlane.handling.tracebacks import reason_of
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
+from shardlane.support.tracebacks import reason_of
 
 if TYPE_CHECKING:
     from shardlane.batch.parking.unkeyed_holds import UnkeyedHolds

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardlane.clock import Clock, deadline_of
 from shardlane.errors import ParkingError
-from shardlane.handling.tracebacks import reason_of
+from shardlane.support.tracebacks import reason_of
 
 if TYPE_CHECKING:
     from shardlane.batch.state import Batch

@@ -8,8 +8,8 @@ from math import inf
 
 from shardlane.consumer.channel.progress import Delivery
 from shardlane.consumer.stats import Counters, Held
-from shardlane.handling.tracebacks import TracebackLimiter
 from shardlane.policy import Action, Outcome, Policies, Verdict
+from shardlane.support.tracebacks import TracebackLimiter
 
 _log = logging.getLogger("shardlane.consumer.failures")
 

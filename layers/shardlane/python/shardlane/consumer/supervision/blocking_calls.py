@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
 
-from shardlane.handling.tracebacks import frame_of
+from shardlane.support.tracebacks import frame_of
 
 _log = logging.getLogger("shardlane.consumer.blocking_calls")
 

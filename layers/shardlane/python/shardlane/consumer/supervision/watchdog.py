@@ -18,7 +18,7 @@ from functools import partial
 from shardlane.consumer.channel.progress import Delivery
 from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.errors import HandlerTimeout
-from shardlane.handling.tracebacks import stack_of
+from shardlane.support.tracebacks import stack_of
 
 _log = logging.getLogger("shardlane.consumer.watchdog")
 

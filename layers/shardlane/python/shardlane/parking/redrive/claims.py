@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.handling.rules import DRAIN_FACTOR
-from shardlane.handling.tracebacks import reason_of
 from shardlane.parking.keys import is_crash_or_hang
 from shardlane.parking.redrive.held_keys import HeldKeys
 from shardlane.parking.redrive.hold import PAGE_BYTES, Failure, Hold
@@ -18,6 +17,7 @@ from shardlane.parking.redrive.requests import MAX_CONCURRENT_KEYS
 from shardlane.parking.stores import MOST_BEHIND
 from shardlane.policy import Policies
 from shardlane.record import Record
+from shardlane.support.tracebacks import reason_of
 
 CLAIM_KEYS = MAX_CONCURRENT_KEYS
 """Keys in one claim, unless workers or bulk calls need more. A crash delays all of them."""

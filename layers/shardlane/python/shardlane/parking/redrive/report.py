@@ -8,12 +8,12 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from shardlane.handling.tracebacks import TracebackLimiter
 from shardlane.parking.events import REDRIVE
 from shardlane.parking.records import Parked
 from shardlane.parking.redrive.hold import Redriven
 from shardlane.parking.redrive.selection import Census
 from shardlane.record import OURS
+from shardlane.support.tracebacks import TracebackLimiter
 
 if TYPE_CHECKING:
     from shardlane.telemetry import FailureLogger

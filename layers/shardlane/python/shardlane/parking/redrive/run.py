@@ -18,7 +18,6 @@ from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
 from shardlane.handling.credit import Credit
 from shardlane.handling.rules import DropLimit
 from shardlane.handling.throttling import WINDOW_S, ExtraAttempts, is_quick_outage
-from shardlane.handling.tracebacks import reason_of
 from shardlane.parking.events import redrive_event as redrive_event
 from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.records import Parked
@@ -34,6 +33,7 @@ from shardlane.parking.redrive.timer import RunTimer, TimeLimits
 from shardlane.parking.stores import MOST_BEHIND
 from shardlane.policy import Action, ParkingLotLike, Policies
 from shardlane.record import Record
+from shardlane.support.tracebacks import reason_of
 
 if TYPE_CHECKING:
     from shardlane.telemetry import FailureLogger

@@ -3,8 +3,8 @@ import pytest
 import sqlalchemy
 
 from shardlane import FailurePolicy, Park
-from shardlane.handling.tracebacks import MAX_TRACEBACK_BYTES, TracebackLimiter
 from shardlane.policy import Policies
+from shardlane.support.tracebacks import MAX_TRACEBACK_BYTES, TracebackLimiter
 
 SECRET = "jo@example.com"
 POLICIES = Policies(FailurePolicy.stop())
