@@ -40,6 +40,7 @@ STAGES = {
     "7946ff8": SINGLE_STACK,
     "6ae4556": without_worker_settings("handler_timeout_s"),
     "0350137": without_worker_settings(),
+    "566388c": without_worker_settings(),
 }
 VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
 """Any change to these creates a new version."""
@@ -115,6 +116,7 @@ def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
         ("7946ff8", set()),
         ("6ae4556", set()),
         ("0350137", set()),
+        ("566388c", set()),
     ],
 )
 def test_a_single_stack_stage_replaces_at_most_its_dashboard(
