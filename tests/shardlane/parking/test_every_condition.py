@@ -16,7 +16,7 @@ from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.records import Parked
-from shardlane.parking.redrive import early, hold, selection
+from shardlane.parking.redrive import early, held_keys, hold, rescheduling, selection
 from shardlane.parking.redrive import timer as redrive_time
 from shardlane.parking.retries import StoreRetries
 from shardlane.parking.stores import First, MemoryParkingStore, Tries
@@ -29,6 +29,7 @@ from tests.shardlane.parking import test_rules as rules
 from tests.shardlane.parking import test_store_contract as contract
 from tests.shardlane.parking.dynamodb import test_dynamodb_parking as on_dynamodb
 from tests.shardlane.parking.lots import parked, parked_key
+from tests.shardlane.parking.redrive import test_recovery as recovery
 from tests.shardlane.parking.redrive import test_redrive as in_a_redrive
 
 Change = Callable[[dict[str, Any]], Any]
@@ -709,6 +710,20 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         "needs_isolation",
         False,
         rules.test_after_a_crash_records_are_deleted_one_at_a_time,
+    ),
+    "a part of each run is reserved for suspects": (
+        held_keys,
+        "SUSPECT_SHARE",
+        0,
+        recovery.test_a_key_that_crashed_gets_its_turn_in_a_run_that_other_keys_would_fill,
+    ),
+    "a wait does not double while other keys succeed": (
+        hold,
+        "after_failure",
+        lambda *args, **facts: rescheduling.after_failure(
+            *args, **facts | {"others_succeed": False}
+        ),
+        recovery.test_a_throttled_key_waits_no_longer_than_before_while_other_keys_succeed,
     ),
     "a batch drains more than it parks": (
         settlement,

@@ -160,6 +160,24 @@ def test_keys_that_crashed_or_hung_elsewhere_wait_for_their_schedule_or_an_opera
     assert not parked_names(billing)
 
 
+def test_a_key_that_crashed_gets_its_turn_in_a_run_that_other_keys_would_fill():
+    store = lot_with(0, keys=names(40))
+    store.park_first(parked_key(reason="ProcessCrashed: twice", since_ms=NOW_MS), parked(0))
+    function = Function(store, 1)
+    function.invoke(redrive_event())
+    assert "alice" in [each.partition_key for each in function.calls]
+    assert len(function.calls) < 20
+
+
+def test_a_throttled_key_waits_no_longer_than_before_while_other_keys_succeed():
+    store = lot_with(0, keys=("bob",))
+    store.park_first(parked_key(tries=Tries(3, NOW_MS - HOUR_MS, NOW_MS)), parked(0))
+    billing = Billing(store, raising(ConnectionError(), "alice"))
+    billing.redrive()
+    (alice,) = store.keys(CONSUMER)
+    assert round((alice.tries.due_ms - billing.clock.wall_ms()) / MINUTE_MS) == 4
+
+
 def test_a_run_in_which_everything_fails_ends_early():
     billing = Billing(lot_with(0, keys=names(300)), broken)
     billing.context.left_ms = 4_000

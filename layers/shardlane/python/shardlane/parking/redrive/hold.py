@@ -8,18 +8,23 @@ from enum import Enum
 from itertools import takewhile
 from typing import NamedTuple
 
-from shardlane.parking.keys import MINUTE_MS, UNTRIED, ParkedKey, Tries
+from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import BEHIND, OpenLot
 from shardlane.parking.records import Parked, inline_bytes
 from shardlane.parking.redrive.eligibility import Attempt
+from shardlane.parking.redrive.rescheduling import (
+    NextAttempt,
+    Turn,
+    after_failure,
+    after_pause,
+    after_timeout,
+)
 from shardlane.parking.redrive.selection import move_hint
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES, MOST_BEHIND
 from shardlane.policy import Park
 
 PAGE_BYTES = 500_000
 """A page of large records ends with the first response of its Query."""
-FLOWING_MS = MINUTE_MS
-"""For this long after its last handled record, an outage error does not stop a key."""
 
 
 class FunctionError(Park):
@@ -102,8 +107,7 @@ class Hold:
 
     @property
     def is_probe(self) -> bool:
-        """Whether the key is only a sample, which has not made any progress yet."""
-        return self.attempt is Attempt.PROBE and not self.has_progressed
+        return self._turn.is_probe
 
     def renew(self, until_ms: int) -> bool:
         """Extend the hold and read the key's version. Return False if the hold is gone."""
@@ -169,31 +173,18 @@ class Hold:
         others_succeed: bool = False,
         is_drain: bool = False,
     ) -> None:
-        """Store the failure of the page's first record, and release the key.
-
-        A sink that throttles or fails now and then would otherwise cost a busy key a minute for
-        each error. So an outage error leaves a key due if it has just made progress, and does not
-        lengthen its wait if ``others_succeed`` in the same run. Neither a probe nor a batch's
-        attempt on a due key postpones the key's next scheduled attempt.
-        """
+        """Store the failure of the page's first record, and release the key."""
         self.has_ended, self.report.end, self.report.reason = True, End.FAILED, failure.reason
         record = _failed(self.page[0], failure.reason, failure.traceback)
         self._lot.call(self._store.note_failure, record)
-        is_flowing = self.report.handled or self.before.has_flowed_since(now_ms - FLOWING_MS)
-        if failure.is_outage and is_flowing:
-            self.pause(now_ms)
-            return
-        if self.is_probe or (is_drain and not (self.before.flowing or self.has_progressed)):
-            self.release(self.before.tries, flowing=False)
-            return
-        tries = UNTRIED if self.has_progressed else self.before.tries
-        if self.attempt is Attempt.EARLY or (failure.is_outage and others_succeed):
-            # The wait starts again, but it does not grow.
-            tries = tries._replace(times=max(0, tries.times - 1))
-        tries = replace(self.key, tries=tries).after_failure(now_ms)
-        if failure.is_outage and tries.times == 1:
-            tries, self.is_due_soon = self.key.spread(tries), True
-        self.release(tries, flowing=False)
+        schedule = after_failure(
+            self._turn,
+            now_ms,
+            is_outage=failure.is_outage,
+            others_succeed=others_succeed,
+            is_drain=is_drain,
+        )
+        self._release(schedule)
 
     def note_timeout(
         self, record: Parked, reason: str, traceback: str, now_ms: float, *, is_cause: bool
@@ -204,26 +195,26 @@ class Hold:
         """
         self._store.note_failure(_failed(record, reason, traceback))
         if is_cause:
-            tries = UNTRIED if self.has_progressed else self.before.tries
-            self._store.reschedule(self.key, replace(self.key, tries=tries).after_crash(now_ms))
+            self._store.reschedule(self.key, after_timeout(self._turn, now_ms))
 
     def pause(self, now_ms: float, *, keep_schedule: bool = False) -> None:
-        """Release a key that has not failed. After progress it goes behind the other due keys."""
-        tries = self.before.tries
-        if self.has_progressed:
-            tries = Tries(0, round(now_ms), tries.due_ms if keep_schedule else round(now_ms))
-        self.release(tries, flowing=self.report.handled > 0 or self.before.flowing)
-
-    def release(self, tries: Tries, *, flowing: bool) -> None:
-        self.has_ended = True
-        self.report.at = replace(self.page[0], data=None) if self.page else None
-        self.key = replace(self.key, tries=tries, flowing=flowing)
-        self._lot.call(self._store.release, self.key)
-        move_hint(self._lot, self.before.hint, self.key.hint)
+        """Release a key that has not failed."""
+        self._release(after_pause(self._turn, now_ms, keep_schedule=keep_schedule))
 
     @property
     def has_progressed(self) -> bool:
-        return bool(self.report.handled or self.report.skipped)
+        return self._turn.has_progressed
+
+    @property
+    def _turn(self) -> Turn:
+        return Turn(self.before, self.key, self.attempt, self.report.handled, self.report.skipped)
+
+    def _release(self, schedule: NextAttempt) -> None:
+        self.has_ended, self.is_due_soon = True, schedule.is_due_soon
+        self.report.at = replace(self.page[0], data=None) if self.page else None
+        self.key = replace(self.key, tries=schedule.tries, flowing=schedule.flowing)
+        self._lot.call(self._store.release, self.key)
+        move_hint(self._lot, self.before.hint, self.key.hint)
 
     def _end_lifted(self) -> None:
         self.has_ended, self.report.end = True, End.LIFTED

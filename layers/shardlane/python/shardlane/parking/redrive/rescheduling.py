@@ -1,0 +1,84 @@
+"""Decides when a key is tried again after a redrive. The functions here are pure."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from shardlane.parking.keys import MINUTE_MS, UNTRIED, ParkedKey, Tries
+from shardlane.parking.redrive.eligibility import Attempt
+
+FLOWING_MS = MINUTE_MS
+"""For this long after its last handled record, an outage error does not stop a key."""
+
+
+class Turn(NamedTuple):
+    """What one run has done with a key so far."""
+
+    before: ParkedKey
+    """The key as it was before the run acquired it."""
+    held: ParkedKey
+    """The key as it was last read. Its count includes records that were parked meanwhile."""
+    attempt: Attempt = Attempt.DUE
+    handled: int = 0
+    skipped: int = 0
+
+    @property
+    def has_progressed(self) -> bool:
+        return bool(self.handled or self.skipped)
+
+    @property
+    def is_probe(self) -> bool:
+        """Whether the key is only a sample, which has not made any progress yet."""
+        return self.attempt is Attempt.PROBE and not self.has_progressed
+
+    @property
+    def earlier_failures(self) -> Tries:
+        """The failed redrives that still count. Progress clears them."""
+        return UNTRIED if self.has_progressed else self.before.tries
+
+
+class NextAttempt(NamedTuple):
+    """The schedule with which a key is released."""
+
+    tries: Tries
+    flowing: bool = False
+    is_due_soon: bool = False
+    """Whether the key has failed, and waits for less than a minute."""
+
+
+def after_pause(turn: Turn, now_ms: float, *, keep_schedule: bool = False) -> NextAttempt:
+    """Schedule a key that has not failed. After progress it goes behind the other due keys."""
+    tries = turn.before.tries
+    if turn.has_progressed:
+        tries = Tries(0, round(now_ms), tries.due_ms if keep_schedule else round(now_ms))
+    return NextAttempt(tries, flowing=turn.handled > 0 or turn.before.flowing)
+
+
+def after_failure(
+    turn: Turn,
+    now_ms: float,
+    *,
+    is_outage: bool = False,
+    others_succeed: bool = False,
+    is_drain: bool = False,
+) -> NextAttempt:
+    """Schedule a key whose record has failed. The first rule that applies decides."""
+    before, tries = turn.before, turn.earlier_failures
+    # A sink that throttles or fails now and then must not cost a busy key a minute per error.
+    if is_outage and (turn.handled or before.has_flowed_since(now_ms - FLOWING_MS)):
+        return after_pause(turn, now_ms)
+    # A probe, or a batch's attempt on a due key, does not postpone the scheduled attempt.
+    if turn.is_probe or (is_drain and not (before.flowing or turn.has_progressed)):
+        return NextAttempt(before.tries)
+    if turn.attempt is Attempt.EARLY or (is_outage and others_succeed):
+        tries = tries._replace(times=max(0, tries.times - 1))  # The wait restarts without growing.
+    tries = replace(turn.held, tries=tries).after_failure(now_ms)
+    if is_outage and tries.times == 1:
+        return NextAttempt(turn.held.spread(tries), is_due_soon=True)
+    return NextAttempt(tries)
+
+
+def after_timeout(turn: Turn, now_ms: float) -> Tries:
+    """Schedule a key whose record is about to end the process."""
+    return replace(turn.held, tries=turn.earlier_failures).after_crash(now_ms)
