@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BytesIO
 from typing import Any
 
-import boto3
+import botocore.session
 from botocore import exceptions
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
@@ -19,6 +20,7 @@ from shardlane.errors import ParkingError, StoreUnavailable, is_transient
 from shardlane.formats.dynamodb import Item, typed
 from shardlane.parking.retries import abandonment, raise_if_abandoned
 from shardlane.parking.transactions import TransactionCancelled
+from shardlane.support.certificates import reuse_root_certificates
 from shardlane.support.truncation import reject_truncated
 
 MAX_CONNECTIONS = 300
@@ -104,7 +106,14 @@ def new_client(service: Any) -> Any:
         retries={"total_max_attempts": 1},
         max_pool_connections=MAX_CONNECTIONS,
     )
-    return boto3.client(service, config=config)
+    if "boto3" in sys.modules:  # The application may have configured its default session.
+        import boto3
+
+        client = boto3.client(service, config=config)
+    else:  # Importing boto3 would lengthen the cold start.
+        client = botocore.session.get_session().create_client(service, config=config)
+    reuse_root_certificates(client)
+    return client
 
 
 class _GuardedBody(BytesIO):

@@ -1,0 +1,37 @@
+"""Keeps a botocore client from parsing its root certificates again for every connection."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+
+def reuse_root_certificates(client: Any) -> None:
+    """Skip loading a bundle that the client's TLS context already holds.
+
+    urllib3 loads the bundle into the same context for each new connection, which takes ten times
+    as long as the handshake. botocore still chooses the bundle and verifies the server. The context
+    is a private attribute, so a client without it is left as it is.
+    """
+    with suppress(AttributeError, LookupError, TypeError):
+        context = client._endpoint.http_session._manager.connection_pool_kw["ssl_context"]
+        context.load_verify_locations = _BundleLoader(context.load_verify_locations)
+
+
+class _BundleLoader:
+    """Loads a file again only if it has changed. Threads that race both load it."""
+
+    def __init__(self, load: Any) -> None:
+        self._load = load
+        self._loaded: tuple[object, ...] = ()
+
+    def __call__(self, cafile: Any = None, capath: Any = None, cadata: Any = None) -> None:
+        if not cafile or capath or cadata:
+            self._load(cafile, capath, cadata)
+            return
+        status = Path(cafile).stat()
+        version = (cafile, status.st_ino, status.st_size, status.st_ctime_ns, status.st_mtime_ns)
+        if version != self._loaded:
+            self._load(cafile)
+            self._loaded = version
