@@ -1,14 +1,18 @@
-"""Sends a part of an experiment's load from inside the region, so that no workstation's clock or
-network is in the figures.
+"""Sends part of an experiment's load from inside the Region, so that the measurements do not depend
+on a workstation's clock or network.
 
-The event is ``{"load": {…}, "start_ms": …, "from_ms": …, "until_ms": …}``: the experiment's load
-(a ``LoadPlan`` as a JSON object), the wall clock at its start (epoch milliseconds, by
-this function's clock) and the part of it to send, in milliseconds from the start. The answer counts
-what was sent and names what was not. ``{"clock": true}`` is answered with ``{"now_ms": …}``.
-An optional ``"fields": {"7": {…}}`` adds fields to the payloads of the records with those numbers.
+The event has these fields:
 
-A part is short (the caller cuts the load), so that a caller who is stopped leaves nothing running
-for long. The stream's name is in the environment variable ``STREAM_NAME``.
+- ``load``: the experiment's ``LoadPlan`` as a JSON object.
+- ``start_ms``: when the load starts, in epoch milliseconds on this function's clock.
+- ``from_ms`` and ``until_ms``: the part to send, in milliseconds after the start.
+- ``fields`` (optional): extra payload fields by record number, such as ``{"7": {…}}``.
+
+The response counts the records that were sent and lists those that were not. The event
+``{"clock": true}`` returns ``{"now_ms": …}`` instead.
+
+The caller splits the load into short parts, so that sending ends soon after the caller stops. The
+environment variable ``STREAM_NAME`` names the stream.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from shardlane.clock import SystemClock
 from shardlane.measurement.load import MOST_SENDERS, POISON, load_plan, send
 
 RETRIES = {"mode": "standard", "max_attempts": 3}
-"""As the published producer: a put has four attempts."""
+"""Each put has four attempts, as in the producer of the published measurement."""
 FIELDS = ("load", "start_ms", "from_ms", "until_ms")
 
 logger = Logger(service=os.environ.get("POWERTOOLS_SERVICE_NAME", "load"), location=None)
@@ -42,7 +46,7 @@ clock = SystemClock()
 
 
 class Tally:
-    """The answer, while it is being counted."""
+    """Counts the events that ``send`` reports, and builds the function's response from them."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -70,8 +74,7 @@ class Tally:
 
 @logger.inject_lambda_context
 def lambda_handler(event: dict[str, Any], context: Any) -> dict[str, Any]:
-    """Raises ``BadEvent`` naming the field that is missing, ``SettingsError`` for a load that is
-    not allowed."""
+    """Raises ``BadEvent`` if a field is missing, and ``SettingsError`` if the load is invalid."""
     if event.get("clock"):
         return {"now_ms": clock.wall_ms()}
     missing = [name for name in FIELDS if name not in event]

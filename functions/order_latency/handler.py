@@ -1,8 +1,9 @@
-"""Measures how late each record arrives. Deployed twice, on a standard and on an EFO mapping: the
-wiring differs, this code does not.
+"""Measures the latency of each record. The app deploys this code twice: behind a standard event
+source mapping, and behind one with enhanced fan-out.
 
-The batch is handled by partition key. Every record becomes one entry of a latency log line and
-two metric values; a record that is no load record fails alone, with its reason in the log.
+Records are processed in order for each partition key. Each record adds an entry to a latency log
+line and publishes two metric values. A record that is not part of the test load fails, and the
+reason is logged.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from shardlane.measurement.latency import MESSAGE, load_payload_of, log_fields_o
 from shardlane.telemetry import BatchMetrics
 
 LABEL = os.environ["LABEL"]
-"""Names this consumer in samples and as a metric dimension, e.g. ``lambda-efo``."""
+"""The name of this consumer in samples and metric dimensions, such as ``lambda-efo``."""
 LOG_KEYS = os.environ.get("LOG_KEYS") == "true"
-"""Whether partition keys may appear in logs: they may be personal data."""
+"""Whether to log partition keys, which can contain personal data."""
 
-# Names and levels are in Powertools' own variables.
+# Powertools reads the service name, metrics namespace and log level from environment variables.
 logger = Logger(location=None)
 metrics = Metrics()
 metrics.set_default_dimensions(label=LABEL)
@@ -41,7 +42,7 @@ clock = SystemClock()
 @processor.entrypoint
 @logger.inject_lambda_context
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
-    """Returns the lowest sequence number that is to be delivered again, if there is one."""
+    """Returns a partial batch response with the first sequence number to retry, if any."""
     records = event.get("Records") if isinstance(event, dict) else None
     if not isinstance(records, list):
         raise BadEvent("the event has no Records list; expected an event from a Kinesis mapping")
@@ -66,11 +67,12 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
 
 
 def publish(samples: list[dict[str, Any]]) -> None:
-    """Writes log lines and metric values to standard output, where Lambda picks them up."""
+    """Writes log lines and embedded metrics to standard output, which Lambda sends to
+    CloudWatch."""
     for fields in log_fields_of(samples):
         logger.info(MESSAGE, extra={MESSAGE: fields})
     for each in samples:
-        # Both cross two clocks: they may be negative.
+        # Each value compares the clocks of two machines, so it can be negative.
         for name, since_ms, until_ms in (
             ("ArrivalToReceive", each["arrival_ms"], each["recv_ms"]),
             ("SendToArrival", each["sent_ms"], each["arrival_ms"]),

@@ -27,7 +27,7 @@ class Line:
     label: str
     metric: Metric | None = None
     expression: str = ""
-    """Over the metrics of the widget, by their ids."""
+    """A metric math expression that refers to the widget's metrics by ID."""
     id: str = ""
     axis: str = "left"
     visible: bool = True
@@ -35,7 +35,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Widget:
-    """On a grid of 24 columns."""
+    """A widget, placed on a grid of 24 columns."""
 
     kind: str
     """``metric``, ``text``, ``alarm``, or a type that the preview does not support."""
@@ -51,7 +51,8 @@ class Widget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alarm:
-    """On one metric: of the last ``of_last`` periods, ``breaching`` are over the threshold."""
+    """An alarm on one metric. It fires when ``breaching`` of the last ``of_last`` periods breach
+    the threshold."""
 
     name: str
     metric: Metric
@@ -68,8 +69,8 @@ class Alarm:
         return f"{self.name}: {over} in {self.breaching} of {self.of_last} periods"
 
     def history(self, metrics: Recorded) -> list[str]:
-        """The state after each period. Source: "Evaluating an alarm", CloudWatch User Guide; the
-        service also looks at a few earlier periods when data is missing."""
+        """Returns the state after each period, following "Evaluating an alarm" in the CloudWatch
+        User Guide. Unlike CloudWatch, it does not look at earlier periods when data is missing."""
         found, state = metrics.points(self.metric), "INSUFFICIENT_DATA"
         breaches: list[bool | None] = []
         states = []
@@ -93,9 +94,9 @@ class Alarm:
 class Dashboard:
     name: str
     widgets: tuple[Widget, ...]
-    """In reading order."""
+    """The widgets from top to bottom and from left to right."""
     alarms: tuple[Alarm, ...]
-    """Of the whole app, on one metric each."""
+    """All alarms of the app that watch a single metric."""
 
     @property
     def metrics(self) -> list[Metric]:
@@ -106,8 +107,10 @@ class Dashboard:
 
 
 def read_dashboard(assembly: Path, name: str | None = None) -> Dashboard:
-    """Names are those of this machine, as the local stack has them. Raises ``LabError`` for an app
-    without (such) a dashboard, naming those there are."""
+    """Reads a dashboard, with resource names resolved as in the local stack.
+
+    Raises ``LabError`` if the app has no dashboard, or if ``name`` does not select one.
+    """
     resolver = Resolver(read_stacks(assembly))
     bodies = {
         properties.get("DashboardName", logical_id): properties["DashboardBody"]
@@ -150,7 +153,8 @@ def _widget(given: Mapping[str, Any], properties: Mapping[str, Any]) -> Widget:
 
 
 def _line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
-    """Namespace, name and pairs of dimensions, then options; or an expression in the options."""
+    """Parses an entry of ``metrics``: a namespace, a name, dimension pairs and options. An
+    expression has only options."""
     names = [each for each in entry if isinstance(each, str)]
     options = {**widget, **(entry[-1] if isinstance(entry[-1], Mapping) else {})}
     metric = None
@@ -174,7 +178,7 @@ def _line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
 
 
 def parse_alarm(name: str, properties: Mapping[str, Any]) -> Alarm:
-    """Of an ``AWS::CloudWatch::Alarm`` on one metric."""
+    """Parses the properties of an ``AWS::CloudWatch::Alarm`` on a single metric."""
     pairs = ((each["Name"], str(each["Value"])) for each in properties.get("Dimensions", ()))
     of_last = int(properties["EvaluationPeriods"])
     return Alarm(

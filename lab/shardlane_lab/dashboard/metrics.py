@@ -17,7 +17,7 @@ from shardlane_lab.experiment.record import Run, read_run
 from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, per_minute, percentile
 
 Points = Mapping[int, float]
-"""Value by the minute in which its period starts; a period without data has none."""
+"""Maps the first minute of each period to its value. Periods without data are omitted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,8 +42,8 @@ class Recorded:
     minutes: int
 
     def points(self, metric: Metric) -> Points:
-        """The statistic of each period. Dimensions have to be the same set, as in CloudWatch.
-        Raises ``LabError`` for an unknown statistic."""
+        """Returns the statistic of each period. As in CloudWatch, the dimensions must match
+        exactly. Raises ``LabError`` for an unsupported statistic."""
         name = (metric.namespace, metric.name, metric.dimensions)
         minutes = max(1, metric.period_s // 60)
         groups: defaultdict[int, list[MinuteStatistic]] = defaultdict(list)
@@ -67,13 +67,14 @@ def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
             return max(row.maximum for row in rows)
     if not stat.startswith("p") or not stat[1:].replace(".", "", 1).isdigit():
         raise LabError(f"the statistic {stat} is not supported in the preview")
-    # A minute of equal values kept none of them.
+    # A row omits its individual values if they are all equal.
     kept = (row.values or [row.minimum] * row.count for row in rows)
     return percentile(sorted(chain.from_iterable(kept)), float(stat[1:]))
 
 
 def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recorded:
-    """Of a run on disk. A mapping has another UUID in every account, and in virtual time."""
+    """Reads the metrics of a saved run. A mapping's UUID differs between accounts and simulations,
+    so it is replaced with the one that the dashboard uses."""
     run = read_run(folder)
     uuids = {each.function: each.uuid for each in read_assembly(assembly).mappings}
     same = {
@@ -98,7 +99,8 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
 
 
 def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
-    """What a real function writes of each record; runs in virtual time have the samples alone."""
+    """Derives the latency metric from the samples, because simulated functions do not publish
+    it."""
     where = {dict(each.dimensions)["label"]: each for each in lacking}
     for sample in run.samples:
         if sample.label in where:
@@ -117,9 +119,12 @@ def local_metrics(
     now_ms: float,
     minutes: int = MAX_MINUTES,
 ) -> Recorded:
-    """Of the local stack, from a minute before the first data on, ``minutes`` at most. ``client``
-    makes that of a service. The local CloudWatch knows no percentiles, so what functions write into
-    their logs is read there, as CloudWatch does."""
+    """Reads up to ``minutes`` of the local stack's metrics, starting a minute before the first
+    data.
+
+    ``client`` creates the client for a service. The local CloudWatch does not support percentiles,
+    so embedded metrics are read from the functions' logs instead.
+    """
     start_ms = (now_ms // 60_000 - minutes) * 60_000
     rows = per_minute(_embedded(client("logs"), start_ms), start_ms)
     known = {(row.namespace, row.name, row.dimensions) for row in rows}

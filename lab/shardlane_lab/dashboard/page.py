@@ -23,7 +23,8 @@ _OPERATORS: Mapping[type[ast.AST], Callable[[float, float], float]] = {
 
 
 def drawn_lines(widget: Widget, metrics: Recorded) -> list[tuple[Line, Points]]:
-    """The visible ones. Raises ``LabError`` for what is not understood."""
+    """Returns the visible lines with their points. Raises ``LabError`` for an unsupported statistic
+    or expression."""
     found = [(line, metrics.points(line.metric) if line.metric else {}) for line in widget.lines]
     by_id = {line.id: values for line, values in found if line.id}
     return [
@@ -34,7 +35,7 @@ def drawn_lines(widget: Widget, metrics: Recorded) -> list[tuple[Line, Points]]:
 
 
 def _calculated(expression: str, by_id: Mapping[str, Points]) -> Points:
-    """In the periods in which all metrics of the expression have data."""
+    """Evaluates an expression for each period in which all of its metrics have data."""
     unsupported = LabError(f"the expression {expression} is not supported in the preview")
     try:
         tree = ast.parse(expression, mode="eval").body
@@ -71,7 +72,7 @@ def write_dashboard(
     refresh_s: float | None = None,
 ) -> None:
     """``source`` names the origin of the metrics. With ``refresh_s`` the page reloads itself."""
-    # Here, because it loads matplotlib: no other command should pay seconds for that.
+    # These imports load matplotlib, which takes seconds that other commands should not spend.
     from shardlane_lab.report.page import template
     from shardlane_lab.report.words import plural
 
@@ -93,7 +94,7 @@ def write_dashboard(
 def _drawn(
     widget: Widget, dashboard: Dashboard, metrics: Recorded, number: int
 ) -> Mapping[str, Any]:
-    """A widget as the template wants it."""
+    """Returns the values from which the page template renders a widget."""
     from markdown_it import MarkdownIt
 
     from shardlane_lab.report.plots import series_stroke
@@ -162,7 +163,8 @@ def _graph(
             each.set_ylim(0, top * 1.1 if 0 < top < float("inf") else 1.0)
             each.yaxis.set_major_locator(MaxNLocator(nbins=4))
             each.yaxis.set_major_formatter(FuncFormatter(_number))
-        for alarm in alarms:  # one far above the data would flatten it: the list names it too
+        # A threshold far above the data would flatten the graph, so it is only listed below it.
+        for alarm in alarms:
             if alarm.threshold <= left.get_ylim()[1]:
                 left.axhline(alarm.threshold, color=ALARM.stand_in, lw=1.1, dashes=(5, 3))
         left.set_xlim(-0.5, max(1, metrics.minutes) - 0.5)

@@ -1,5 +1,5 @@
-"""Experiments: what is sent and who reads (`file`), the course of a run in each of three worlds
-(on this machine, in virtual time, on AWS), and what it leaves on disk (`record`)."""
+"""Experiments: their definition (`file`), their execution on this machine, in virtual time or on
+AWS (`run`), and their saved results (`record`)."""
 
 from importlib import resources
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""A run on AWS: the functions of the deployed stack read already, other consumers run here.
+"""A run on AWS. The deployed functions are already reading, and other consumers run locally.
 
-What boto3 raises goes through: the command explains it.
+Errors from boto3 propagate to the command, which explains them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from shardlane_lab.experiment.run import InProcesses
 from shardlane_lab.metric import MinuteStatistic, dimensions
 
 FUNCTIONS: Mapping[Kind, str] = {"lambda-standard": "Standard", "lambda-efo": "Efo"}
-"""How the names of the stack's outputs begin."""
+"""The prefix of each function's stack outputs."""
 OUTPUTS = (
     *("StreamName", "StreamArn", "LambdaEfoConsumerName", "Boto3EfoConsumerName"),
     *(f"{name}{what}" for name in FUNCTIONS.values() for what in ("FunctionName", "LogGroupName")),
@@ -64,7 +64,7 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
 
 
 def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:
-    """Stream consumers of another run, or of one that was killed and did not take them away."""
+    """Returns the stream consumers of other runs, which may be active or may have been killed."""
     answer = clients("kinesis").list_stream_consumers(StreamARN=outputs["StreamArn"])
     names = [each["ConsumerName"] for each in answer["Consumers"]]
     return [name for name in names if name.startswith(f"{outputs['StreamName']}-run-")]
@@ -73,8 +73,8 @@ def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:
 def check_fits(
     experiment: Experiment, clients: Clients, outputs: Mapping[str, str], *, in_region: bool
 ) -> None:
-    """A run changes nothing that is deployed. Raises ``LabError`` with everything that does not
-    fit."""
+    """Raises ``LabError`` with every difference between the experiment and the deployed stack. A
+    run never changes the deployment."""
     stream = clients("kinesis").describe_stream_summary(StreamName=outputs["StreamName"])
     shards = stream["StreamDescriptionSummary"]["OpenShardCount"]
     problems = [
@@ -128,20 +128,20 @@ OF_CONSUMER = (
     "SubscribeToShardEvent.MillisBehindLatest",
 )
 OF_FUNCTION = ("Invocations", "Errors", "Duration", "IteratorAge")
-"""What a report reads; CloudWatch has the rest."""
+"""The metrics that a report uses. No others are downloaded from CloudWatch."""
 
 
 class AwsRun(InProcesses):
-    """Whatever is registered or started for the run is gone when it ends, however it ends."""
+    """A run against a deployed stack. However it ends, it removes what it registered or started."""
 
     target = "aws"
     active_within_s = 120.0
     quiet_s = 180.0
-    """The functions' latency lines come late."""
+    """This is long because the functions' log lines reach CloudWatch Logs late."""
     look_every_s = 10.0
-    """At the logs, and at the metrics."""
+    """The interval between queries for logs and metrics."""
     metrics_s = 300.0
-    """For CloudWatch to count all records that were sent."""
+    """How long to wait for CloudWatch to count all records that were sent."""
 
     def __init__(
         self,
@@ -154,8 +154,8 @@ class AwsRun(InProcesses):
         environment: Mapping[str, str],
         in_region: bool,
     ) -> None:
-        """``environment``: leads the SDK of the run's processes to the same account.
-        ``in_region``: the load function sends, not this machine."""
+        """``environment`` gives the child processes access to the same account. With ``in_region``,
+        the load function sends the records instead of this machine."""
         super().__init__(experiment, progress, journal)
         self.stream = outputs["StreamName"]
         self.variables = environment
@@ -165,8 +165,8 @@ class AwsRun(InProcesses):
         self.named = [self._named(label, each.kind) for label, each in experiment.labels()]
 
     def _named(self, label: str, kind: Kind) -> ConsumerRecord:
-        """The first bare subscriber gets the deployed stream consumer, others one of their own,
-        which no other run has."""
+        """Assigns resources to a consumer. The first boto3 subscriber uses the deployed stream
+        consumer. Other subscribers get one whose name is unique to this run."""
         outputs, name = self._outputs, FUNCTIONS.get(kind)
         named = ConsumerRecord(label=label, kind=kind)
         if name is not None:
@@ -189,7 +189,7 @@ class AwsRun(InProcesses):
             name = each.efo_consumer
             if name and name.startswith(f"{self.stream}-run-"):
                 self.progress.say(f"registering stream consumer {name} for this run")
-                # Before the call, which can succeed even if its response is lost.
+                # Schedule the cleanup first, because the call can succeed and lose its response.
                 stack.push_async_callback(asyncio.to_thread, self.deregister, name)
                 await self._register(name)
 
@@ -210,7 +210,7 @@ class AwsRun(InProcesses):
                 )
 
     def deregister(self, name: str) -> None:
-        """One that is gone already is fine."""
+        """Deregisters a stream consumer, unless it no longer exists."""
         try:
             self._clients("kinesis").deregister_stream_consumer(
                 StreamARN=self._outputs["StreamArn"], ConsumerName=name
@@ -230,7 +230,7 @@ class AwsRun(InProcesses):
             await self.until_done(self.has_sent(await self.start_producer(stack)))
 
     async def _send_in_region(self) -> None:
-        """In parts, one after the other: a function cannot be stopped from outside."""
+        """Sends the load in short consecutive parts, because an invocation cannot be canceled."""
         plan = self.experiment.plan()
         records = plan.planned()
         start_ms = (await self._invoke({"clock": True}))["now_ms"] + AHEAD_MS
@@ -254,7 +254,7 @@ class AwsRun(InProcesses):
         return await asyncio.to_thread(invoke_load, self._clients, name, event)
 
     async def _tail(self) -> None:
-        """Looks at the functions' logs again and again, once the load has begun."""
+        """Polls the functions' logs for samples once the load has started."""
         while True:
             await asyncio.sleep(self.look_every_s)
             start_ms = self.collector.started_ms
@@ -264,7 +264,7 @@ class AwsRun(InProcesses):
                         self.collector.sample({**values, "label": each.label})
 
     def _new_samples(self, consumer: ConsumerRecord, start_ms: float) -> list[dict[str, Any]]:
-        """What was sent before ``start_ms`` is not this run's."""
+        """Returns new samples, except for records that were sent before this run started."""
         if consumer.label not in self._logs:
             group = self._outputs[f"{FUNCTIONS[consumer.kind]}LogGroupName"]
             self._logs[consumer.label] = LogTail(self._clients, group, start_ms, f'"{MESSAGE}"')
@@ -273,8 +273,8 @@ class AwsRun(InProcesses):
         return [values for values in samples if values["sent_ms"] >= start_ms]
 
     async def record(self) -> None:
-        """The metrics of the minutes so far, once CloudWatch has counted every record; without
-        waiting if the run was stopped."""
+        """Reads the run's metrics once CloudWatch has counted every record. A run that was stopped
+        does not wait."""
         if self.collector.started_ms is None:
             return
         until_s = time.monotonic() + (self.metrics_s if self.complete else 0.0)
@@ -288,7 +288,8 @@ class AwsRun(InProcesses):
             await asyncio.sleep(self.look_every_s)
 
     def _minutes(self, start_ms: float) -> Iterator[MinuteStatistic]:
-        """CloudWatch's minutes begin with the clock's: minute 0 holds up to 59 s from before."""
+        """CloudWatch aligns minutes with the clock, so minute 0 can start up to 59 s before the
+        run."""
         first_s = start_ms // 60_000 * 60
         places = [("AWS/Kinesis", name, {"StreamName": self.stream}) for name in OF_STREAM]
         for each in self.named:

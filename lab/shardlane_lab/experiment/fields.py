@@ -1,5 +1,7 @@
-"""The tables of ``docs/lab/experiments.md``, made from the model's JSON schema:
-``python -m shardlane_lab.experiment.fields`` prints them, and a test compares the page."""
+"""Generates the tables in ``docs/lab/experiments.md`` from the experiment's JSON schema.
+
+``python -m shardlane_lab.experiment.fields`` prints them, and a test compares them with the page.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ _BOUNDS = {
 
 
 def tables() -> str:
-    """Markdown: one table of fields for each table of the file."""
+    """Returns a Markdown table of fields for each TOML table of an experiment file."""
     schema = Experiment.model_json_schema()
     return "\n".join(
         _tables(

@@ -1,7 +1,6 @@
-"""The experiment file: what is sent, who reads, under which conditions, and what goes wrong.
+"""The experiment file, which defines the load, the consumers, the service and the faults.
 
-The docstrings of the fields are their descriptions, from which the tables in
-``docs/lab/experiments.md`` are made (``fields``).
+The ``fields`` module copies the fields' docstrings into ``docs/lab/experiments.md``.
 """
 
 from __future__ import annotations
@@ -154,7 +153,7 @@ class Mapping(_Table):
     """Age at which records are discarded"""
 
     def over(self, config: MappingConfig) -> MappingConfig:
-        """``config`` with the parameters that are set here."""
+        """Returns ``config`` with this table's settings applied."""
         return replace(config, **self.model_dump(by_alias=True, exclude_none=True))
 
 
@@ -190,8 +189,8 @@ class FaultWindow(_Table):
         return self
 
     def rule(self) -> Fault:
-        """As a fault plan of the local Kinesis has it. Raises ``ValueError`` for an operation at
-        which such a fault cannot happen."""
+        """Converts the window to a rule of the local Kinesis. Raises ``ValueError`` if the fault
+        does not apply to the operation."""
         return Fault(**self.model_dump(exclude={"from_s", "until_s"}))
 
     def is_open(self, at_s: float) -> bool:
@@ -205,8 +204,7 @@ class Outage(_Event):
     """Duration"""
 
     def windows(self) -> Iterator[FaultWindow]:
-        """Polls and new subscriptions are refused; a subscription that stands ends with an
-        error."""
+        """Yields faults that throttle polls and new subscriptions, and fail open subscriptions."""
         for kind, operation in (
             (FaultKind.THROTTLE, "GetRecords"),
             (FaultKind.THROTTLE, "SubscribeToShard"),
@@ -246,7 +244,7 @@ class Variant(BaseModel):
 
 
 class Experiment(_Table):
-    """A checked experiment. Times in seconds and milliseconds, as the fields say."""
+    """A validated experiment."""
 
     name: Name
     """Up to 63 lowercase letters, digits and hyphens"""
@@ -310,7 +308,8 @@ class Experiment(_Table):
         return self
 
     def labels(self) -> list[tuple[str, Consumer]]:
-        """Every consumer with its label: the kind, numbered from 1 where there are several."""
+        """Returns each consumer with its label, which is its kind plus a number if ``count`` >
+        1."""
         return [
             (consumer.kind if consumer.count == 1 else f"{consumer.kind}-{number}", consumer)
             for consumer in self.consumers
@@ -318,7 +317,7 @@ class Experiment(_Table):
         ]
 
     def plan(self) -> LoadPlan:
-        """The load as whoever sends it needs it."""
+        """Returns the load in the form that the producers use."""
         load = self.load
         return LoadPlan(
             seconds=self.seconds,
@@ -340,13 +339,13 @@ class Experiment(_Table):
 
     @property
     def mean_rate_per_s(self) -> float:
-        """Over the whole time, poison left out."""
+        """The average rate of the whole run, without poison records."""
         if not (self.load.steps or self.load.bursts):
             return self.load.rate_per_s
         return (self.record_count - len(self.load.poison)) / self.seconds
 
     def fault_plans(self) -> list[tuple[float, FaultPlan]]:
-        """``(from second, plan)`` in order; each plan takes the place of the one before."""
+        """Returns ``(start second, plan)`` pairs in order. Each plan replaces the previous one."""
         windows = [*self.faults, *(each for outage in self.outages for each in outage.windows())]
         ends = {each.until_s for each in windows if each.until_s is not None}
         return [
@@ -361,8 +360,8 @@ class Experiment(_Table):
         ]
 
     def shortened(self, seconds: float) -> Experiment:
-        """The same course in another time: every moment moves along, rates and durations of
-        single records stay. Raises ``ExperimentError`` if a time leaves its range."""
+        """Scales the experiment's timeline to ``seconds``. Rates and handler durations do not
+        change. Raises ``ExperimentError`` if a scaled time is out of range."""
         values = _stretched(self.model_dump(exclude_unset=True), seconds / self.seconds)
         return _checked(f"{self.name} with --seconds {seconds:g}", values | {"seconds": seconds})
 
@@ -382,8 +381,10 @@ def _stretched(value: Any, share: float) -> Any:
 
 
 def find(name_or_path: str) -> Path:
-    """The file that a person named: a path, or the name of a shipped experiment, also written
-    ``experiments/NAME.toml``. Raises ``ExperimentError`` listing the names otherwise."""
+    """Resolves a path, or a built-in experiment given as ``NAME`` or ``experiments/NAME.toml``.
+
+    Raises ``ExperimentError`` with the built-in names if neither exists.
+    """
     path = Path(name_or_path)
     if path.is_file():
         return path
@@ -397,14 +398,16 @@ def find(name_or_path: str) -> Path:
 
 
 def load(path: Path) -> Experiment:
-    """The experiment of a file. Raises ``ExperimentError`` with every problem."""
+    """Reads an experiment file. Raises ``ExperimentError`` with all validation errors."""
     return _checked(path, _read(path))
 
 
 def load_runs(path: Path) -> dict[str, Experiment]:
-    """The runs that a file asks for, by the name of the variant; one without a name where there
-    are none. A variant's tables go into the experiment's own, any other value, lists too, takes
-    the place of the experiment's. Raises ``ExperimentError`` with every problem."""
+    """Returns a file's runs by variant name, or one run named "" if it has no variants.
+
+    A variant's tables are merged into the experiment's. Its other values, including lists, replace
+    the experiment's. Raises ``ExperimentError`` with all validation errors.
+    """
     values = _read(path)
     whole = _checked(path, values)
     del values["variants"]

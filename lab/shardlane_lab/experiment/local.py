@@ -1,5 +1,5 @@
-"""A run on this machine, in real time: the local Kinesis, the app's functions behind their
-mappings, and everybody else in a process of its own."""
+"""A run on this machine in real time. The app's functions run behind local event source mappings,
+and the producer and each other consumer have their own process."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from shardlane_lab.kinesis.limits import Delays
 
 
 def wire(experiment: Experiment, template: Template) -> tuple[Template, list[ConsumerRecord]]:
-    """The template as the experiment needs it, and which part of it plays which consumer.
+    """Adapts the app's template to the experiment, and assigns its resources to the consumers.
 
-    It has the experiment's shards and parameters, its mappings alone, and a copy of a function and
-    its mapping, or of a stream consumer, for each further one that is wanted. Raises
-    ``ExperimentError`` naming the kind for which there is nothing.
+    The result has the experiment's shard count and settings, and only the mappings that it uses.
+    Each additional consumer of a kind gets a copy of the function, mapping or stream consumer.
+    Raises ``ExperimentError`` if the app has no mapping for a kind.
     """
     streams = {mapping.stream for mapping in template.mappings}
     if len(streams) != 1:
@@ -87,7 +87,7 @@ def _deployed(kind: Kind, template: Template) -> MappingSpec:
 
 
 def _copy(mapping: MappingSpec, number: str) -> MappingSpec:
-    """With a function and, where it has one, a stream consumer of its own."""
+    """Copies a mapping, with new names for its function and its stream consumer, if any."""
     return replace(
         mapping,
         logical_id=f"{mapping.logical_id}{number}",

@@ -22,74 +22,75 @@ from shardlane_lab.incidents.simulation import (
 from shardlane_lab.metric import percentile
 
 Policy = Literal["none", "park", "stop", "powertools", "remedy"]
-"""``none``: nothing is poison, and the policy is ``park``. ``powertools``: its ``BatchProcessor``.
-``remedy``: the same with what is usually advised, a bisecting mapping with a few retries and an
-on-failure destination."""
+"""The compared configurations. ``none`` is the ``park`` policy without a poison record.
+``powertools`` is Powertools' ``BatchProcessor``. ``remedy`` adds the usual advice to it: bisection,
+a few retries and an on-failure destination."""
 
 REMEDY_RETRIES = BISECT_RETRIES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoisonSetting:
-    """A busy shard. The mapping has the service's defaults and takes partial responses."""
+    """The scenario on one busy shard. The mapping has AWS's defaults and partial batch
+    responses."""
 
     keys: int = 1_000
     records_per_s: int = 200
-    """Of all keys together; a shard takes 1,000."""
+    """The total rate of all keys. A shard accepts up to 1,000."""
     seconds: float = 120.0
-    """How long records are put."""
+    """How long the producer sends records."""
     poison_from_s: float = 20.0
-    """The first record put from then on is poison, and so are all later ones of its key …"""
+    """The first record after this time is poison, and so are the later records of its key."""
     fixed_s: float = 80.0
-    """… until the handler is fixed. What was parked is tried again by itself."""
+    """When the handler is fixed. Parked records are then redriven automatically."""
     everything: bool = False
-    """Whether from ``poison_from_s`` to ``fixed_s`` every record fails: an outage, not poison."""
+    """Whether to simulate an outage, in which every record fails until ``fixed_s``."""
     work_ms: float = 1.0
-    """What the handler takes for one record, handled or not."""
+    """The duration of a handler call, whether it succeeds or fails."""
     attempts: int = 3
-    """Of a record in one invocation, under ``park``."""
+    """The attempts per record and invocation under ``park``."""
     batch_size: int = 100
 
 
 @dataclass(frozen=True, slots=True)
 class HandledRecord:
-    """One record that was put; seconds count from the start of the run."""
+    """The outcome of one record. Times are seconds since the start of the run."""
 
     index: int
-    """Its place in the stream, from 0."""
+    """The record's position in the stream, starting at 0."""
     key: str
     arrival_s: float
     done_s: float | None
-    """When its handler first succeeded; None for a record that was given up."""
+    """When its handler first succeeded, or None if the record was discarded."""
     calls: int
-    """How often its handler was called; more than once are failures or repetitions."""
+    """The number of handler calls, including failed and repeated ones."""
     effects: int
-    """How often its handler succeeded; more than once are duplicates."""
+    """The number of successful handler calls. Any after the first are duplicates."""
 
     @property
     def delay_ms(self) -> float | None:
-        """From arrival to handled."""
+        """The time from arrival until the handler first succeeded."""
         return None if self.done_s is None else (self.done_s - self.arrival_s) * 1_000.0
 
 
 @dataclass(frozen=True)
 class PoisonRun:
-    """Every record that was put, in stream order, and how it fared."""
+    """The result of one policy, with the outcome of every record in stream order."""
 
     policy: Policy
     seed: int
     setting: PoisonSetting
     poison_key: str
-    """The key that is poison, or would be under the policy ``none``."""
+    """The failing key. Under ``none``, it is the key that fails in the other runs."""
     records: tuple[HandledRecord, ...]
     inversions: int
-    """Starts of a record while an earlier one of its key had not been handled yet."""
+    """How often a record started before an earlier record of its key had been handled."""
     most_parked: int
-    """Parked keys at once; 0 for policies that never park."""
+    """The largest number of keys that were parked at the same time."""
 
     @cached_property
     def delays_ms(self) -> Mapping[str, tuple[float, ...]]:
-        """Of the handled records, by key, in stream order."""
+        """The delays of the handled records by key, in stream order."""
         by_key: dict[str, list[float]] = {}
         for record in self.records:
             if record.delay_ms is not None:
@@ -98,17 +99,17 @@ class PoisonRun:
 
     @property
     def others(self) -> list[HandledRecord]:
-        """The records of every other key than the poison one."""
+        """The records of all keys except the poison key."""
         return [record for record in self.records if record.key != self.poison_key]
 
     def others_delay_ms(self, percent: float) -> float:
-        """A percentile (exact, nearest rank) over the records of all keys but the poison one."""
+        """Returns a nearest-rank percentile of the delays of all keys except the poison key."""
         delays_ms = (each for key, each in self.delays_ms.items() if key != self.poison_key)
         return percentile(sorted(chain.from_iterable(delays_ms)), percent)
 
     @property
     def duplicates(self) -> int:
-        """Effects beyond the first of each record."""
+        """The number of successful handler calls for records that had already succeeded."""
         return sum(max(0, record.effects - 1) for record in self.records)
 
 

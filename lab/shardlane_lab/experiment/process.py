@@ -1,8 +1,8 @@
-"""The producer and the readers of a run, each a process of its own, as in the published
-measurement: none waits for another's interpreter lock.
+"""Runs the producer and each reader in its own process, as the published measurement did, so that
+they do not compete for the GIL.
 
-``Process`` is the run's side. The other is ``python -m shardlane_lab.experiment.process SETTINGS``:
-it says one JSON line an event on its standard output, and ends when the run is gone.
+``Process`` is the parent's side. The child is ``python -m shardlane_lab.experiment.process
+SETTINGS``. It writes each event as a JSON line to standard output, and exits when the parent does.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 LINE_LIMIT_BYTES = 16 * 1024 * 1024
 
 _DROPPED = ("AWS_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
-"""Start of the variables a child must not inherit: the user's credentials, profile and endpoints
-would lead it to a real account, and a proxy would stand between it and loopback."""
+"""The prefixes of variables that a child must not inherit. The user's credentials, profile and
+endpoints could reach a real account, and a proxy would intercept loopback requests."""
 
 
 def local_environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """The environment of a process that may reach the local services only; ``variables`` say
-    where they are (``LocalStack.variables``)."""
+    """Returns the environment for a process that must use only the local services. ``variables``
+    has their addresses, from ``LocalStack.variables``."""
     kept = {
         name: value for name, value in os.environ.items() if not name.upper().startswith(_DROPPED)
     }
@@ -48,11 +48,14 @@ def local_environment(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 class Process:
-    """``settings["label"]`` names it, ``settings["kind"]`` says what it does. ``ready`` and
-    ``finished`` are set by the events of those names, ``finished`` also by its end."""
+    """A child process, named by ``settings["label"]``, whose role is ``settings["kind"]``.
+
+    The child's events of the same names set ``ready`` and ``finished``. Its exit also sets
+    ``finished``.
+    """
 
     def __init__(self, settings: Mapping[str, Any], tell: Callable[..., object]) -> None:
-        """``tell(event, **values)`` hears every other event."""
+        """``tell(event, **values)`` receives all events except ``ready`` and ``finished``."""
         self.name = str(settings["label"])
         self._settings = settings
         self._tell = tell
@@ -71,7 +74,7 @@ class Process:
             stderr=asyncio.subprocess.PIPE,
             env=dict(environment),
             limit=LINE_LIMIT_BYTES,
-            # Ctrl-C at the terminal goes to the run alone, which then ends its children in order.
+            # Only the parent receives Ctrl+C, so that it can stop its children in order.
             start_new_session=True,
         )
         self._readers = [
@@ -94,11 +97,11 @@ class Process:
 
     @property
     def died(self) -> bool:
-        """It ended by itself with an error."""
+        """Whether the process has exited with an error."""
         return self._process is not None and self._process.returncode not in (None, 0)
 
     async def stop(self) -> None:
-        """Ends the process: its stdin closes, then, if it lingers, it is killed."""
+        """Closes the process's standard input, and kills it if it has not exited after 2 s."""
         if self._process is None:
             return
         if self._process.stdin is not None:
@@ -130,18 +133,18 @@ class Process:
             self._last_lines.append(line.decode(errors="replace").rstrip())
 
 
-# --- in the process itself ----------------------------------------------------------------------
+# --- in the child process -----------------------------------------------------------------------
 
 
 def emit(event: str, **values: Any) -> None:
-    """Writes one event at once: the run may end this process after any line."""
+    """Writes and flushes an event, because the parent can stop this process at any time."""
     sys.stdout.write(json.dumps({"event": event, **values}, separators=(",", ":")) + "\n")
     sys.stdout.flush()
 
 
 def end_with_parent() -> None:
-    """Ends this process when its stdin closes, which the kernel does when the parent is gone,
-    however it went; so a killed run leaves no reader behind."""
+    """Exits when standard input closes. The kernel closes it however the parent ends, so a killed
+    run leaves no child behind."""
 
     def wait() -> None:
         sys.stdin.buffer.read()
@@ -155,14 +158,15 @@ def _now_ms() -> float:
 
 
 class Boto3Client:
-    """An unmodified boto3 client, each call on a thread. Endpoint, region and credentials come
-    from the environment that the run made."""
+    """An unmodified boto3 client whose calls run on threads. The parent sets its endpoint, Region
+    and credentials in the environment."""
 
     def __init__(self, connections: int) -> None:
         import boto3
         from botocore.config import Config
 
-        # As published. botocore counts retries here, so a call has 4 attempts.
+        # The published measurement's setting. max_attempts counts retries, so a call has 4
+        # attempts.
         retries = {"mode": "standard", "max_attempts": 3}
         config = Config(retries=retries, max_pool_connections=connections)
         self._client = boto3.client("kinesis", config=config)
@@ -183,7 +187,8 @@ class Boto3Client:
         while (event := await self._on_thread(partial(next, events, None))) is not None:
             try:
                 yield event["SubscribeToShardEvent"]
-            except GeneratorExit:  # not when it is cancelled: then a thread still reads
+            # After a cancellation, the stream stays open because a thread is still reading it.
+            except GeneratorExit:
                 stream.close()
                 raise
         stream.close()
@@ -198,7 +203,7 @@ class Boto3Client:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call)
         except (EventStreamError, HTTPError, BotoCoreError, ParserError) as error:
-            # What botocore raises, by itself or through urllib3, when a stream breaks.
+            # botocore or urllib3 raises these when an event stream breaks.
             raise ConnectionError(repr(error)) from error
         except ClientError as error:
             told = error.response["Error"]
@@ -216,7 +221,7 @@ async def _produce(given: Mapping[str, Any]) -> None:
 
 
 async def _read(given: Mapping[str, Any]) -> None:
-    """For ever."""
+    """Runs a reader until it fails or the process is stopped."""
     from shardlane_lab.experiment.readers import LibraryConsumer
 
     reader = await _reader(given)
@@ -230,7 +235,7 @@ async def _read(given: Mapping[str, Any]) -> None:
         running.append(asyncio.create_task(reader.tell_gauges()))
     done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     for each in done:
-        each.result()  # raises what it ended of
+        each.result()  # Raises the task's exception.
 
 
 async def _reader(given: Mapping[str, Any]) -> Reader:
@@ -257,7 +262,7 @@ def main() -> None:
         asyncio.run(_produce(given) if given["kind"] == "producer" else _read(given))
     except Exception:
         traceback.print_exc()
-        os._exit(1)  # without waiting for threads that read a stream
+        os._exit(1)  # Do not wait for threads that are reading a stream.
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a run has gathered so far, and its live display."""
+"""Collects the events of a run and displays its progress."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from shardlane_lab.metric import percentile
 
 
 class Collector:
-    """The state of a run that is going on. Not thread-safe: one loop feeds it."""
+    """The state of a run in progress. It is not thread-safe: only one event loop may use it."""
 
     def __init__(
         self, run: str, labels: Iterable[str], journal: Callable[[Sample], object] | None = None
     ) -> None:
-        """``journal`` is told of every sample as it comes."""
+        """``journal`` is called with each sample as it arrives."""
         self.run = run
         self._journal = journal
         self.samples: dict[str, list[Sample]] = {label: [] for label in labels}
@@ -37,14 +37,15 @@ class Collector:
         self.resends = 0
         self.producer_failures = 0
         self.poison = 0
-        """Records sent that no handler can read; they have no number and are not waited for."""
+        """The number of poison records sent. They are not numbered, and the run does not await
+        them."""
         self.gauges: list[Gauge] = []
         self.remarks: list[str] = []
-        """What a person should hear about: unreadable records, interrupted subscriptions."""
+        """Messages for the user, such as unreadable records and interrupted subscriptions."""
 
     def tell(self, event: str, **values: Any) -> None:
-        """Takes one event of whoever reads or sends. An unknown one raises ``ValueError``: a
-        process and the collector that disagree would lose data without a word."""
+        """Records an event from the producer or a consumer. An unknown event raises ``ValueError``,
+        because ignoring it could silently lose data."""
         match event:
             case "sample":
                 self.sample(values)
@@ -86,11 +87,11 @@ class Collector:
 
     @property
     def received(self) -> int:
-        """Samples of all consumers so far."""
+        """The number of samples from all consumers so far."""
         return sum(len(samples) for samples in self.samples.values())
 
     def missing(self, label: str) -> int:
-        """How many records that were sent this consumer has not shown yet."""
+        """Returns how many of the sent records this consumer has not reported yet."""
         return len(self.sent - self._seen[label])
 
     @property
@@ -99,13 +100,13 @@ class Collector:
 
     @property
     def has_ended(self) -> bool:
-        """Whether nothing more is to come: all have arrived, or what has not was given up with a
-        poison record."""
+        """Whether the run is complete. Missing records are accepted if a poison record was sent,
+        because they may have been discarded with it."""
         return self.all_arrived or self.poison > 0
 
     def all_samples(self) -> list[Sample]:
-        """Every sample, by label, then as they were handled; at one moment, where it is chance who
-        tells first, in the order of the stream."""
+        """Returns all samples, grouped by label and sorted by when they were handled. Ties are in
+        stream order, because the order in which they are reported is arbitrary."""
 
         def handled(sample: Sample) -> tuple[float, str]:
             return sample.done_ms or sample.recv_ms, sample.sequence_number or ""
@@ -116,11 +117,11 @@ class Collector:
 REDRAW_PER_S = 4
 LINE_EVERY_S = 10.0
 RECENT = 200
-"""The percentiles shown live are of each consumer's last so many records."""
+"""The live percentiles cover this many of each consumer's most recent records."""
 
 
 class Progress:
-    """A context manager around one run; ``update`` is cheap to call often."""
+    """A context manager that displays a run's progress. ``update`` limits its own redraw rate."""
 
     def __init__(self, title: str, console: Console | None = None) -> None:
         self._title = title
@@ -130,7 +131,7 @@ class Progress:
         )
         self._drawn_s = float("-inf")
         self._begun_s: float | None = None
-        """When the first record had just been sent."""
+        """The monotonic time of the first update after sending began."""
 
     def __enter__(self) -> Progress:
         if self._console.is_terminal:
@@ -146,7 +147,7 @@ class Progress:
         self._live.stop()
 
     def say(self, what: str) -> None:
-        """One line that stays."""
+        """Prints a permanent line above the live display."""
         self._drawn_s = time.monotonic()
         line = Text.assemble((self._title, "bold"), f" · {printable(what)}")
         self._console.print(line, soft_wrap=True)
@@ -167,7 +168,7 @@ class Progress:
             )
 
     def _estimate(self, elapsed_s: float, seconds: float) -> str:
-        """In this machine's time: virtual time passes as fast as the machine allows."""
+        """Estimates the remaining real time, which differs from virtual time in a simulation."""
         left_s = seconds - elapsed_s
         if left_s <= 0:
             return "waiting for the last records"

@@ -1,5 +1,5 @@
-"""The published measurement that every run is set beside (``data/published-latency.json``), and
-how far a simulation goes beyond it."""
+"""The published measurement that runs are compared with (``data/published-latency.json``), and the
+ways in which a simulation extrapolates from it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shardlane_lab.experiment.file import MAPPING_KINDS, Experiment
 from shardlane_lab.experiment.record import Kind
 
 Range = tuple[float, float]
-"""The smallest and the largest of the published minutes."""
+"""The minimum and maximum of a published per-minute metric."""
 
 FAN_OUT_NOTE = (
     "The local fan-out delay is drawn from the published figures, "
@@ -23,44 +23,44 @@ FAN_OUT_NOTE = (
 """Accompanies every comparison of local or simulated fan-out latency with the published one."""
 
 _SECONDS = 600.0
-"""Both rounds: "5 records/s for 10 minutes"."""
+"""Both published rounds sent 5 records per second for 10 minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PublishedRound:
-    """One round. All latencies are milliseconds; what was not published is not in the mappings.
-    Without arguments it stands beside a run that reproduces no round."""
+    """One round of the measurement. Latencies are in milliseconds, and unpublished values are
+    absent. The default instance is used for a run that reproduces no round."""
 
     name: str = ""
     """``1`` or ``2``."""
     pollers: int = 0
     """How many boto3 ``get_records`` pollers read the shard."""
     records: int | None = None
-    """Received by every consumer."""
+    """The number of records that each consumer received."""
     missing: int | None = None
     duplicates: int | None = None
     arrival_to_receive: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """By consumer label, then ``min``, ``p50``, ``p90``, ``p99`` or ``max``."""
+    """Latencies by consumer label, and then by ``min``, ``p50``, ``p90``, ``p99`` or ``max``."""
     send_to_arrival: Mapping[str, float] = field(default_factory=dict)
-    """``p50``, ``p90``, ``p99``, and ``first_record`` apart."""
+    """Latencies by ``p50``, ``p90`` and ``p99``, and separately for the ``first_record``."""
     send_to_receive_p50: Mapping[str, float] = field(default_factory=dict)
     records_in_batches_of: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
-    """By label, then by batch size. Only the most frequent sizes were published."""
+    """Record counts by label and batch size. Only the most frequent sizes were published."""
     largest_batch: Mapping[str, int] = field(default_factory=dict)
     surfaced_throttles: Mapping[str, int] = field(default_factory=dict)
     per_minute: Mapping[str, Range] = field(default_factory=dict)
-    """CloudWatch's figures, by the names of the file, e.g. ``GetRecords.Success_sum``."""
+    """CloudWatch metrics by their names in the data file, such as ``GetRecords.Success_sum``."""
     seconds: float = 0.0
-    """How long it sent; counts of a run of another length have no ratio to these."""
+    """The round's duration. Counts are not comparable with those of a run of another duration."""
     subscribe_successes: str = ""
-    """In words: how often an EFO consumer subscribed."""
+    """A description of how often an enhanced fan-out consumer subscribed."""
     subscribe_refusals: float | None = None
     behind_latest_max_ms: float | None = None
 
 
 @cache
 def published_rounds() -> Mapping[str, PublishedRound]:
-    """The rounds by name."""
+    """Returns the rounds by name."""
     text = files("shardlane_lab.data").joinpath("published-latency.json").read_text("utf-8")
     document = json.loads(text)
     fan_out = document["efo_observations"]
@@ -68,7 +68,7 @@ def published_rounds() -> Mapping[str, PublishedRound]:
 
 
 def published_round(name: str) -> PublishedRound:
-    """Raises ``ValueError`` naming the rounds that there are."""
+    """Raises ``ValueError`` with the valid names if the round does not exist."""
     rounds = published_rounds()
     if name not in rounds:
         raise ValueError(
@@ -117,12 +117,15 @@ def extrapolations(
     shards: int = 1,
     region: str = "ap-northeast-1",
 ) -> list[str]:
-    """In what a simulated figure goes beyond the published measurement: one shard in Tokyo at 5
-    records/s of about 100 bytes, up to three pollers at 200 ms, one standard mapping, one Lambda
-    and one boto3 consumer on enhanced fan-out, and a handler that takes no time.
+    """Lists the ways in which a simulated setup differs from the published measurement.
 
-    ``kinds``: of every consumer; ``paces_ms``: of the pollers; ``handles``: whether handling takes
-    time; ``parallel``, ``waits``: whether a mapping has a ParallelizationFactor, a batch window.
+    The measurement used one shard in Tokyo, 5 records per second of about 100 bytes, up to three
+    pollers at 200 ms, one standard mapping, one Lambda and one boto3 consumer with enhanced
+    fan-out, and a handler that takes no time.
+
+    ``kinds`` has an entry for each consumer, and ``paces_ms`` has each poller's interval.
+    ``handles`` is whether the handler takes time. ``parallel`` and ``waits`` are whether a mapping
+    has a ParallelizationFactor or a batching window.
     """
     pollers, mappings = kinds.count("boto3-get-records"), kinds.count("lambda-standard")
     clauses = {
@@ -143,7 +146,7 @@ def extrapolations(
 
 
 def outside_measured_range(experiment: Experiment) -> list[str]:
-    """The same of an experiment; none for a published round."""
+    """Returns the ``extrapolations`` of an experiment. A published round has none."""
     load, mapping = experiment.load, experiment.mapping
     consumers = [consumer for _, consumer in experiment.labels()]
     kinds = [consumer.kind for consumer in consumers]
@@ -161,7 +164,8 @@ def outside_measured_range(experiment: Experiment) -> list[str]:
         kinds,
         paces_ms=(each.interval_ms for each in consumers if each.kind == "boto3-get-records"),
         rate_per_s=experiment.mean_rate_per_s,
-        record_bytes=max(100, load.record_bytes),  # with its key
+        # An unpadded record has about 100 bytes, including its key.
+        record_bytes=max(100, load.record_bytes),
         handles=load.handle_ms > 0,
         parallel=has_functions and (mapping.parallelization_factor or 1) > 1,
         waits=has_functions and bool(mapping.window_s),

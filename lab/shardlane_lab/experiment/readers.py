@@ -1,9 +1,8 @@
-"""Who writes a stream in a run, and who reads it without being a function: the bare ``get_records``
-loop and the bare ``subscribe_to_shard`` loop of the published measurement, and the library's
-long-running consumer.
+"""A run's producer, and its consumers other than Lambda: the plain ``get_records`` and
+``subscribe_to_shard`` loops of the published measurement, and the library's worker.
 
-Each is written once. In a process of its own it runs on boto3 (``process``), in virtual time on the
-model of the service (``virtual``).
+The same code runs on boto3 in a child process (``process``), and on the model of the service in
+virtual time (``virtual``).
 """
 
 from __future__ import annotations
@@ -24,21 +23,21 @@ from shardlane_lab.experiment.record import GAUGE_EVERY_S, gauge_of
 from shardlane_lab.kinesis.errors import ServiceError
 
 if TYPE_CHECKING:
-    # Not in the processes of a run, which would pay for the model's imports.
+    # A run's child processes should not spend time importing the model.
     from shardlane_lab.kinesis.client import InProcessKinesis
 
 ACTIVE_WITHIN_S = 60.0
 FLOOR_S = 5.0
-"""A second call within 5 s of one that succeeded is refused (SubscribeToShard)."""
+"""SubscribeToShard rejects a call within 5 s of a successful one."""
 REFUSED_S = 1.0
-"""The pause after a refusal."""
+"""The pause after a rejected subscription."""
 PASSING = ("ResourceInUseException", "LimitExceededException", "InternalFailureException")
-"""Refusals of a subscription that pass."""
+"""The SubscribeToShard errors that are transient."""
 
 
 class Client(Protocol):
-    """Of Kinesis, with the retries of an SDK. Raises ``ServiceError`` for what they did not cure,
-    ``ConnectionError`` for a connection that broke."""
+    """A Kinesis client with an SDK's retries. It raises ``ServiceError`` if they do not help, and
+    ``ConnectionError`` if the connection breaks."""
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
 
@@ -52,8 +51,8 @@ async def produce(
     tell: Callable[..., object],
     wall_ms: Callable[[], float],
 ) -> None:
-    """``PutRecord`` on a schedule that begins now; with one sender one after the other, as
-    published."""
+    """Sends the plan with ``PutRecord``, starting now. With one sender, the calls are sequential,
+    as in the published measurement."""
 
     async def put(key: str, data: bytes) -> None:
         request = {"StreamName": stream, "Data": data, "PartitionKey": key}
@@ -73,11 +72,12 @@ async def produce(
 
 
 async def shard_ids(client: Client, stream: str) -> list[str]:
-    """All shards of the stream."""
+    """Returns the IDs of all shards of the stream."""
     page = await client.call("ListShards", {"StreamName": stream})
     found = list(page["Shards"])
     while token := page.get("NextToken"):
-        page = await client.call("ListShards", {"NextToken": token})  # which must come alone
+        # NextToken cannot be combined with StreamName.
+        page = await client.call("ListShards", {"NextToken": token})
         found += page["Shards"]
     return [shard["ShardId"] for shard in found]
 
@@ -97,16 +97,16 @@ async def consumer_arn(client: Client, stream: str, name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Receiver:
-    """What becomes of a record that reached a consumer: one sample, after the handler's time."""
+    """Simulates a consumer's handler, and reports a sample for each record."""
 
     label: str
     tell: Callable[..., object]
-    """``tell(event, **values)``: ``Collector.tell``, or that of a run in another process."""
+    """``Collector.tell``, or a function that forwards events to it from a child process."""
     now_ms: Callable[[], float]
 
     async def handle(self, record: Record, batch: int, recv_ms: float) -> float:
-        """When the time had passed that the record asks for. Raises ``BadRecord`` for one that
-        cannot be read."""
+        """Waits for the record's ``handle_ms``, reports its sample and returns the end time. Raises
+        ``BadRecord`` if the record cannot be parsed."""
         load = load_payload_of(record)
         values = sample_of(record, load, label=self.label, recv_ms=recv_ms, batch=batch)
         if load.handle_ms:
@@ -116,8 +116,8 @@ class Receiver:
         return recv_ms
 
     async def handle_in_turn(self, answered: Sequence[Mapping[str, Any]], shard_id: str) -> None:
-        """As a bare loop does: one after the other, each received when its turn comes; what cannot
-        be read is stepped over."""
+        """Handles records sequentially, as a plain loop does. A record counts as received when its
+        turn comes. Records that cannot be parsed are skipped."""
         recv_ms = self.now_ms()
         for each in answered:
             record = _record_of(each, shard_id)
@@ -135,9 +135,10 @@ class Receiver:
 
 
 def _record_of(answered: Mapping[str, Any], shard_id: str) -> Record:
-    at = answered["ApproximateArrivalTimestamp"]  # seconds; boto3 makes a date of them
+    # The model returns seconds, and boto3 returns a datetime.
+    at = answered["ApproximateArrivalTimestamp"]
     return Record(
-        stream="",  # which stream it is the run knows
+        stream="",  # Samples do not need the stream's name.
         shard_id=shard_id,
         sequence_number=answered["SequenceNumber"],
         partition_key=answered.get("PartitionKey"),
@@ -147,8 +148,8 @@ def _record_of(answered: Mapping[str, Any], shard_id: str) -> Record:
 
 
 class GetRecordsLoop:
-    """Call, sleep, call again; several shards by turns, and after a reshard the children from
-    their start."""
+    """A plain polling loop, which reads each shard in turn and then sleeps. After resharding, it
+    reads the child shards from their start."""
 
     def __init__(self, receiver: Receiver, client: Client, stream: str, interval_s: float) -> None:
         self._receiver = receiver
@@ -156,13 +157,13 @@ class GetRecordsLoop:
         self._stream = stream
         self._interval_s = interval_s
         self._iterators: dict[str, str | None] = {}
-        """By shard; None of one that has ended."""
+        """The iterator of each shard, or None if the shard has ended."""
         self._last: dict[str, str] = {}
-        """The last record of each shard."""
+        """The last sequence number that was read from each shard."""
         self.is_reading = False
 
     async def open(self) -> None:
-        """Reads from LATEST on."""
+        """Gets a LATEST iterator for each shard."""
         for shard_id in await shard_ids(self._client, self._stream):
             self._iterators[shard_id] = await self._iterator(shard_id, "LATEST")
         self.is_reading = True
@@ -197,11 +198,12 @@ class GetRecordsLoop:
         await self._receiver.handle_in_turn(answer["Records"], shard_id)
         for child in answer.get("ChildShards", ()):
             child_id = child["ShardId"]
-            if child_id not in self._iterators:  # after a merge both parents name it
+            if child_id not in self._iterators:  # Both parents of a merge list the child.
                 self._iterators[child_id] = await self._iterator(child_id, "TRIM_HORIZON")
 
     async def _refused(self, shard_id: str, error: ServiceError) -> None:
-        """It goes on with the iterator that it has."""
+        """Replaces an expired iterator. After a transient error, the next poll reuses the old
+        one."""
         match error.code:
             case "ProvisionedThroughputExceededException":
                 self._receiver.tell("throttled", label=self._receiver.label)
@@ -214,9 +216,9 @@ class GetRecordsLoop:
 
 
 class SubscribeLoop:
-    """A subscription a shard, and after a reshard one for each child.
+    """A plain fan-out loop with one subscription per shard, including children after resharding.
 
-    It lives five minutes; the next one continues after what the last event said.
+    A subscription lasts five minutes. The next one starts at the last continuation sequence number.
     """
 
     def __init__(self, receiver: Receiver, client: Client, stream: str, consumer_arn: str) -> None:
@@ -229,11 +231,11 @@ class SubscribeLoop:
 
     @property
     def is_reading(self) -> bool:
-        """Whether a subscription has stood for each of the first shards."""
+        """Whether every shard that the loop knows has been subscribed to at least once."""
         return bool(self._started) and self._started == self._opened
 
     async def run(self) -> None:
-        """From LATEST on, until it is cancelled."""
+        """Reads from LATEST until it is canceled."""
         shards = await shard_ids(self._client, self._stream)
         async with asyncio.TaskGroup() as group:
             for shard_id in shards:
@@ -241,7 +243,7 @@ class SubscribeLoop:
             await asyncio.Event().wait()
 
     def _start(self, group: asyncio.TaskGroup, shard_id: str, start: str) -> None:
-        if shard_id not in self._started:  # after a merge both parents name the child
+        if shard_id not in self._started:  # Both parents of a merge list the child.
             self._started.add(shard_id)
             group.create_task(self._follow(group, shard_id, {"Type": start}))
 
@@ -267,7 +269,7 @@ class SubscribeLoop:
             self._start(group, child, "TRIM_HORIZON")
 
     async def _read(self, shard_id: str, position: dict[str, str]) -> list[str] | None:
-        """Reads one subscription to its end; the children if the shard itself has ended."""
+        """Reads one subscription to its end. Returns the child shards if the shard has ended."""
         request = {
             "ConsumerARN": self._consumer_arn,
             "ShardId": shard_id,
@@ -286,7 +288,8 @@ class SubscribeLoop:
 
 
 class LibraryConsumer:
-    """``shardlane``'s own, from now on. Leases are in memory: it reads every shard."""
+    """The shardlane worker, starting at the current time. Its leases are in memory, so it reads
+    every shard."""
 
     def __init__(
         self,
@@ -297,7 +300,7 @@ class LibraryConsumer:
         handlers: int,
         tuning: Tuning | None = None,
     ) -> None:
-        """``handlers``: at once, by key."""
+        """``handlers`` is the number of keys that are handled concurrently."""
         self._receiver = receiver
         self._workers = workers(handlers, by_key)
         self._subscription = Subscription(
@@ -312,7 +315,7 @@ class LibraryConsumer:
     def is_reading(self) -> bool:
         try:
             return bool(self._subscription.stats().shards)
-        except ConsumerError:  # it has not begun
+        except ConsumerError:  # The subscription has not started yet.
             return False
 
     async def run(self) -> None:
@@ -326,7 +329,7 @@ class LibraryConsumer:
             raise Drop(str(error)) from error
 
     async def tell_gauges(self) -> None:
-        """What it says about itself, once a second."""
+        """Reports the worker's statistics once per second."""
         receiver = self._receiver
         while True:
             gauge = gauge_of(self._subscription.stats(), receiver.label, receiver.now_ms())
@@ -335,7 +338,7 @@ class LibraryConsumer:
 
 
 class InProcessPort:
-    """A ``KinesisPort``. ``service_ms`` is the service's clock, epoch milliseconds."""
+    """A ``KinesisPort`` for the model. ``service_ms`` returns the service's epoch milliseconds."""
 
     def __init__(self, kinesis: InProcessKinesis, service_ms: Callable[[], float]) -> None:
         self._kinesis = kinesis
@@ -363,7 +366,7 @@ class InProcessPort:
 
 
 class InProcessEvents:
-    """An ``EventSource``."""
+    """An ``EventSource`` for a subscription to the model."""
 
     def __init__(self, events: AsyncIterator[dict[str, Any]]) -> None:
         self._events = events

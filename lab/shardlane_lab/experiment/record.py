@@ -1,8 +1,8 @@
-"""A finished (or stopped) run on disk: what every target writes and every report reads.
+"""The files of a finished or stopped run, which every target writes and every report reads.
 
-A run is a folder: ``run.json`` (``RunRecord``), ``samples.jsonl`` (``Sample``), ``metrics.jsonl``
-(``metric.MinuteStatistic``) and, where a consumer of the library took part, ``gauges.jsonl``
-(``Gauge``).
+A run's folder contains ``run.json`` (``RunRecord``), ``samples.jsonl`` (``Sample``) and
+``metrics.jsonl`` (``metric.MinuteStatistic``). If a shardlane worker took part, it also contains
+``gauges.jsonl`` (``Gauge``).
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ T = TypeVar("T")
 class Sample:
     """A record as one consumer received it. All times are epoch milliseconds.
 
-    ``arrival_ms`` is the service's clock (``ApproximateArrivalTimestamp``), ``sent_ms`` and
-    ``scheduled_ms`` the producer's, ``recv_ms`` and ``done_ms`` the consumer's: a difference of
-    two of them may cross two clocks, and so may be negative.
+    ``arrival_ms`` (``ApproximateArrivalTimestamp``) is on the service's clock, ``sent_ms`` and
+    ``scheduled_ms`` are on the producer's, and ``recv_ms`` and ``done_ms`` are on the consumer's. A
+    difference between two clocks can be negative.
     """
 
     label: str
     """The consumer, e.g. ``lambda-efo`` or ``boto3-get-records-2``."""
     seq: int
-    """The producer's number, 0, 1, 2 …; a record that was sent twice has it twice."""
+    """The producer's record number, starting at 0. A record that is sent again keeps its number."""
     sent_ms: float
     arrival_ms: float
     recv_ms: float
     batch: int
-    """How many records came together with this one (itself included)."""
+    """The number of records in this record's batch."""
     run: str = ""
     key: str | None = None
     shard_id: str | None = None
@@ -68,9 +68,8 @@ _FIELDS = frozenset(field.name for field in fields(Sample))
 
 
 def sample_from(values: Any) -> Sample:
-    """The sample that ``values``, a JSON object, describes; fields that we do not know are left
-    out. Raises ``ValueError`` naming the field that is missing.
-    """
+    """Creates a sample from a JSON object, ignoring unknown fields. Raises ``ValueError`` if a
+    field is missing."""
     if not isinstance(values, dict):
         raise ValueError(f"a sample must be a JSON object, got {values!r}")
     known = {name: value for name, value in values.items() if name in _FIELDS}
@@ -85,23 +84,23 @@ GAUGE_EVERY_S = 1.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gauge:
-    """One look at one consumer, at ``at_ms`` (epoch milliseconds)."""
+    """A snapshot of one worker's state at ``at_ms`` (epoch milliseconds)."""
 
     label: str
     at_ms: float
     channel_depth: int
-    """Deliveries in the channel, not started."""
+    """The number of deliveries that are queued and have not started."""
     lag_ms: float
-    """Of its latest shard: the age of the oldest unsettled record, or how far the reader is
-    behind if that is more."""
+    """The lag of the slowest shard: the age of its oldest unsettled record, or the reader's lag if
+    that is greater."""
     unsettled: int = 0
-    """Records that arrived and that the checkpoint may not pass yet, all shards together."""
+    """The number of unsettled records, which hold back checkpoints, in all shards."""
     keys_aside: int = 0
-    """Keys that wait for their next attempt."""
+    """The number of keys that are waiting for a retry."""
 
 
 def gauge_of(stats: Stats, label: str, at_ms: float) -> Gauge:
-    """What ``Subscription.stats`` says, as a gauge of the consumer ``label``."""
+    """Converts the result of ``Subscription.stats`` to a gauge for the consumer ``label``."""
     return Gauge(
         label=label,
         at_ms=at_ms,
@@ -126,19 +125,18 @@ Kind = Literal[
     "shardlane-efo",
     "shardlane-polling",
 ]
-"""``boto3-…`` are bare loops on boto3 like those of the published measurement, ``shardlane-…`` the
-library's long-running consumer."""
+"""The ``boto3-…`` kinds are plain loops like those of the published measurement. The
+``shardlane-…`` kinds are the library's worker."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerRecord:
-    """One consumer of the run. ``label`` is what its samples carry; ``kind`` how it reads."""
+    """One consumer of the run. ``label`` identifies its samples, and ``kind`` is how it reads."""
 
     label: str
     kind: Kind
     surfaced_throttles: int = 0
-    """``ProvisionedThroughputExceededException``s that reached the consumer's own code, past the
-    SDK's retries."""
+    """The throttling errors that reached the consumer's code despite the SDK's retries."""
     function: str | None = None
     """The Lambda function's name, for its metrics."""
     efo_consumer: str | None = None
@@ -149,7 +147,7 @@ class ConsumerRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """What was run, with what, and what the samples cannot say."""
+    """A run's configuration, and the results that cannot be derived from its samples."""
 
     name: str
     """The experiment's name, e.g. ``round-1``."""
@@ -157,23 +155,24 @@ class RunRecord:
     target: Target
     stream: str
     started_ms: float
-    """Epoch ms of the first scheduled send; minute 0 of the metrics starts here."""
+    """The first scheduled send, in epoch milliseconds. Minute 0 of the metrics starts here."""
     seconds: float
-    """How long the producer was to send."""
+    """The planned duration of the load."""
     rate_per_s: float
     sent: int
-    """Distinct ``seq`` that the service accepted."""
+    """The number of distinct records that the service accepted."""
     first_put_ms: float | None
-    """Duration of the very first put (connection set-up included): shown apart."""
+    """The duration of the first put, which is reported separately because it opens the
+    connection."""
     resends: int = 0
     producer_failures: int = 0
     complete: bool = True
-    """False when the run was stopped early or a part of it died."""
+    """False if the run was stopped early or one of its processes failed."""
     published_round: str | None = None
     """Which round of ``published-latency.json`` this run reproduces."""
     consumers: tuple[ConsumerRecord, ...]
     environment: Mapping[str, Any] = field(default_factory=dict)
-    """What it ran on: versions, delays, limiter, seed, template parameters."""
+    """The package versions, delays, rate limiter, seed and template parameters of the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +211,7 @@ def read_run(folder: Path) -> Run:
 
 
 def sample_line(sample: Sample) -> str:
-    """Fields that nobody filled are left out."""
+    """Returns the sample as a JSON line without its empty fields."""
     return _line({name: each for name, each in asdict(sample).items() if each not in (None, "")})
 
 
@@ -239,7 +238,7 @@ _RANGES = {
     **dict.fromkeys(("sent", "resends", "producer_failures", "batch"), (0, 10**14)),
     **dict.fromkeys(("sent_ms", "arrival_ms", "recv_ms", "at_ms"), (-_MAX_EPOCH_MS, _MAX_EPOCH_MS)),
 }
-"""By field name. Reports divide by these fields, convert them to dates or size axes by them."""
+"""The valid range of each field that reports divide by, convert to a date or size an axis by."""
 
 
 def _checked(kind: type[T], values: Any, path: Path, line: int | None = None) -> T:
@@ -261,8 +260,8 @@ _NUMBERS = re.compile(r"(\d+)")
 
 
 def run_folders(given: Iterable[Path]) -> list[Path]:
-    """Each folder that holds a run; one that holds none stands for the runs right below it, in
-    the order of their names with numbers as numbers. A folder without any stays as it is."""
+    """Expands each folder that is not a run to the runs directly below it, in natural sort order. A
+    folder without any run is returned unchanged."""
     found = []
     for folder in given:
         below = [] if (folder / RECORD).is_file() else _below(folder)
@@ -281,8 +280,8 @@ def _by_number(folder: Path) -> list[tuple[int, str]]:
 
 
 class Journal:
-    """Keeps a run on disk while it goes on, so that nothing is lost however it ends. A disk that
-    fills up ends the keeping, not the run."""
+    """Saves a run while it is in progress, so that its samples survive however it ends. If the disk
+    fills up, the run continues without being saved."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -290,7 +289,7 @@ class Journal:
         self._problem: OSError | None = None
 
     def check(self) -> None:
-        """Raises ``LabError`` if not all could be written."""
+        """Raises ``LabError`` if a write has failed."""
         if self._problem is not None:
             raise LabError(
                 f"cannot save the run to {self.folder}: {self._problem.strerror}"
@@ -309,9 +308,12 @@ class Journal:
                 self._file.write(sample_line(sample))
 
     def keep(self, play: Callable[[], object], result: Callable[[], Run]) -> Run:
-        """Calls ``play``, and writes what ``result`` says then, whatever became of it: after a
-        Ctrl-C (which goes on as ``KeyboardInterrupt``) all of it, after a kill the samples up to
-        then. Raises ``LabError`` if nothing can be written to begin with."""
+        """Calls ``play``, and then saves ``result()`` even if ``play`` raised an exception.
+
+        After Ctrl+C, everything is saved and ``KeyboardInterrupt`` propagates. If the process is
+        killed, the samples so far remain. Raises ``LabError`` if the folder cannot be written at
+        the start.
+        """
         with self._writing():
             write_run(self.folder, result())
             self._file = (self.folder / SAMPLES).open("w", encoding="utf-8", buffering=1)

@@ -1,4 +1,4 @@
-"""One boto3 client in virtual time: what is refused is called again, by botocore's own rules."""
+"""Simulates the retries of a boto3 client in virtual time, following botocore's rules."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ RETRIED = (
     "LimitExceededException",
     "InternalFailureException",
 )
-"""What botocore tries again: throttles and failures of the service."""
+"""The errors that botocore retries: throttling and server errors."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryRules:
-    """botocore's standard retry mode for throttled calls (``botocore.retries.standard`` and
-    ``.quota``; a test compares every number with the installed botocore's own)."""
+    """The parameters of botocore's standard retry mode (``botocore.retries.standard`` and
+    ``.quota``). A test compares them with the installed botocore."""
 
     max_attempts: int = 4
-    """Calls in all: ``Config(retries={"max_attempts": 3})`` means three retries."""
+    """The total number of attempts. ``Config(retries={"max_attempts": 3})`` means three retries."""
     quota: int = 500
-    """Tokens of a client at its start and at most."""
+    """The initial and maximum number of a client's retry tokens."""
     retry_cost: int = 5
-    """Tokens of a retry after a throttle; given back if the retried call succeeds."""
+    """The tokens that a retry costs. They are refunded if the retry succeeds."""
     unretried_refund: int = 1
-    """Tokens for a call that succeeds at once."""
+    """The tokens that a call earns by succeeding on its first attempt."""
     backoff_base_s: float = 1.0
     backoff_cap_s: float = 20.0
     backoff_factor: float = 1.0
-    """1.0 is botocore; anything else is a calibration."""
+    """Scales the backoff. botocore's value is 1.0, and other values are calibrations."""
 
 
 RETRY_CALIBRATIONS = {"H0": RetryRules(), "H1": RetryRules(backoff_factor=1.29)}
 
 
 class RetryingClient:
-    """One boto3 client: its quota, and the attempts of the call it is making."""
+    """The retry state of one boto3 client: its token quota and the current call's attempt."""
 
     def __init__(self, rules: RetryRules, uniform: Callable[[], float]) -> None:
         self._rules = rules
@@ -50,7 +50,7 @@ class RetryingClient:
         self.quota = rules.quota
 
     def succeeded(self) -> None:
-        """Gives back the last retry's tokens only, however many retries the call took."""
+        """Records a success. Only the last retry's tokens are refunded."""
         rules = self._rules
         if self.quota < rules.quota:
             refund = rules.retry_cost if self._attempt > 1 else rules.unretried_refund
@@ -58,8 +58,8 @@ class RetryingClient:
         self._attempt = 1
 
     def refused(self) -> float | None:
-        """The pause before the next attempt in ms; None if the throttle surfaces, because the
-        attempts or the quota ran out."""
+        """Returns the milliseconds until the next attempt, or None if the attempts or tokens are
+        exhausted and the error reaches the caller."""
         rules, attempt = self._rules, self._attempt
         if attempt >= rules.max_attempts or self.quota < rules.retry_cost:
             self._attempt = 1

@@ -1,7 +1,7 @@
-"""The course of every run: prepare, read, send, wait, record.
+"""The steps of every run: prepare, read, send, wait and record.
 
-``Course.run`` tells it from top to bottom. What differs between the three worlds, this machine
-(``local``), virtual time (``virtual``) and AWS (``aws``), is what a step does there.
+``Course.run`` shows them in order. The modules ``local``, ``virtual`` and ``aws`` implement the
+steps for this machine, virtual time and AWS.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from shardlane_lab.virtual_time import end_task
 
 
 class Course(ABC):
-    """``run`` once; ``result`` any time after, also when ``run`` was stopped or failed."""
+    """One run. Call ``run`` once. ``result`` is available even if ``run`` was stopped or failed."""
 
     target: ClassVar[Target]
     packages: ClassVar[tuple[str, ...]] = ("shardlane", "shardlane-lab", "boto3", "botocore")
     quiet_s = 30.0
-    """After the last send the run ends when every consumer has every record, or when no sample has
-    come for so long."""
+    """After the last send, the run ends when every consumer has every record, or when no sample has
+    arrived for this long."""
     stream: str
     named: Sequence[ConsumerRecord]
     """Every consumer, in the experiment's order."""
@@ -56,7 +56,7 @@ class Course(ABC):
         journal: Callable[[Sample], object] | None = None,
         name: str = "",
     ) -> None:
-        """``journal`` is told of every sample as it comes."""
+        """``journal`` is called with each sample as it arrives."""
         labels = [label for label, _ in experiment.labels()]
         self.experiment = experiment
         self.progress = progress
@@ -65,7 +65,7 @@ class Course(ABC):
         self.complete = False
 
     async def run(self) -> None:
-        """Raises ``LabError`` if a part fails; nothing that was started outlives this call."""
+        """Raises ``LabError`` if a step fails. Everything that it started is stopped on return."""
         try:
             async with AsyncExitStack() as stack:
                 await self.prepare(stack)
@@ -81,28 +81,29 @@ class Course(ABC):
 
     @abstractmethod
     async def prepare(self, stack: AsyncExitStack) -> None:
-        """The stream, and what has to be there before anybody reads. ``stack`` ends it."""
+        """Creates the stream and the other resources, and registers their cleanup with
+        ``stack``."""
 
     @abstractmethod
     async def read(self, stack: AsyncExitStack) -> None:
-        """Returns when everybody reads: nothing that is sent from now on is missed."""
+        """Starts the consumers, and returns once they will receive any record that is sent."""
 
     @abstractmethod
     async def send(self, stack: AsyncExitStack) -> None:
-        """Until the last record is sent."""
+        """Sends the load, and returns after its last record."""
 
     @abstractmethod
     async def look(self) -> None:
-        """Shows how far the run is, and takes a moment. Raises what a part of it failed of."""
+        """Updates the progress and waits briefly. Raises the error of any part that has failed."""
 
     async def record(self) -> None:
-        """What is known only afterwards, also of a run that was stopped."""
+        """Collects data that is available only after the run, even if the run was stopped."""
         return
 
     # --- the result -----------------------------------------------------------------------------
 
     def result(self) -> Run:
-        """What there is: all of it after a whole run, what came so far after any other."""
+        """Returns the data collected so far, which is partial unless the run has completed."""
         experiment, collector = self.experiment, self.collector
         start_ms = collector.started_ms or self.now_ms()
         record = RunRecord(
@@ -129,7 +130,7 @@ class Course(ABC):
                 **self.environment(),
             },
         )
-        # Sorted: who looks first at one moment is left to chance.
+        # Gauges with the same time arrive in an arbitrary order.
         gauges = sorted(collector.gauges, key=lambda each: (each.at_ms, each.label))
         return Run(record, collector.all_samples(), self.statistics(start_ms), gauges)
 
@@ -153,7 +154,7 @@ def described(experiment: Experiment) -> dict[str, Any]:
 
 
 class InProcesses(Course):
-    """The readers, and the producer, are processes of this machine."""
+    """A run whose readers and producer are child processes on this machine."""
 
     ready_within_s = 60.0
     tick_s = 0.2
@@ -161,7 +162,7 @@ class InProcesses(Course):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.variables: Mapping[str, str] = {}
-        """Environment of the processes."""
+        """The environment variables of the child processes."""
         self._readers: list[Process] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -181,7 +182,7 @@ class InProcesses(Course):
         self._readers = await asyncio.gather(*(self._started(stack, each) for each in settings))
 
     async def start_producer(self, stack: AsyncExitStack) -> Process:
-        """It sends as soon as it is ready."""
+        """Starts the producer, which begins to send as soon as it is ready."""
         load = asdict(self.experiment.plan())
         settings = {"kind": "producer", "label": "producer", "load": load}
         return await self._started(stack, settings)
@@ -198,7 +199,7 @@ class InProcesses(Course):
         return process
 
     def beside(self, stack: AsyncExitStack, going_on: Coroutine[Any, Any, None]) -> None:
-        """Goes on until the run ends; if it fails, so does the run."""
+        """Runs a background task until the run ends. If the task fails, so does the run."""
         task = asyncio.create_task(going_on)
         self._tasks.append(task)
         stack.push_async_callback(end_task, task)
@@ -214,7 +215,7 @@ class InProcesses(Course):
 
     async def look(self) -> None:
         for reader in self._readers:
-            if reader.finished.is_set():  # none does of itself
+            if reader.finished.is_set():  # A reader exits early only if it fails.
                 raise ProcessError(reader.failure("exited before the run finished"))
         for task in self._tasks:
             if task.done():
@@ -228,8 +229,8 @@ class InProcesses(Course):
 async def until_received(
     collector: Collector, quiet_s: float, look: Callable[[], Awaitable[object]]
 ) -> None:
-    """Until every consumer has every record, or no sample has come for ``quiet_s`` on the loop's
-    clock. ``look`` is called in between and takes the time from one look to the next."""
+    """Waits until every consumer has every record, or no sample has arrived for ``quiet_s`` of loop
+    time. ``look`` is awaited between checks, and determines their interval."""
     clock = asyncio.get_running_loop().time
     received, since_s = collector.received, clock()
     while not collector.all_arrived and clock() - since_s < quiet_s:
@@ -241,7 +242,7 @@ async def until_received(
 async def play_events(
     experiment: Experiment, model: Kinesis, stream: str, wall_ms: Callable[[], float]
 ) -> None:
-    """What happens to the stream from now on: faults come and go, shards split and merge."""
+    """Applies the experiment's faults and shard count changes at their times, counted from now."""
     clock = asyncio.get_running_loop().time
     client, start_s = InProcessKinesis(model, wall_ms), clock()
     events: list[tuple[float, FaultPlan | int]] = [
@@ -258,7 +259,8 @@ async def play_events(
 
 
 def shipped_consumer(label: str, kind: Kind) -> ConsumerRecord:
-    """With the names that the app gives in its first stage; further ones of a kind are numbered."""
+    """Returns a consumer with the resource names of the app's dev stage. Additional consumers of a
+    kind have numbered names."""
     number = label.removeprefix(kind)
     further = "" if number in ("", "-1") else number
     is_function = kind in MAPPING_KINDS

@@ -1,8 +1,7 @@
-"""A run in virtual time: the service's model, the product's own code, and the bare loops.
+"""A run in virtual time, with the model of the service and the library's real code.
 
-The same experiment gives the same files, to the last byte. The fast event model of
-``shardlane_lab.predict`` is another program for the same mechanism, and a test holds the two
-together.
+The same experiment always produces identical files. ``shardlane_lab.predict`` has a faster model of
+the same behavior, and a test checks that the two agree.
 """
 
 from __future__ import annotations
@@ -54,18 +53,18 @@ from shardlane_lab.metric import Observer
 from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 
 READING_BEFORE_S = 3.0
-"""Every reader reads for so long before the first record is sent."""
+"""How long the consumers run before the first record is sent."""
 SHOW_EVERY_S = 5.0
 WORKERS = 4
 TIMEOUT_S = 30.0
-"""Of the functions, as the app deploys them in its first stage, which a test compares: a run in
-virtual time needs no template."""
+"""``WORKERS`` and ``TIMEOUT_S`` repeat the functions' settings in the dev stage, so that a
+simulation needs no template. A test compares them with the app."""
 OVERHEAD_S = 0.005
-"""Duration of an invocation apart from the handler's own time."""
+"""The duration of an invocation, excluding the time in the handler."""
 
 
 class VirtualClock:
-    """The running loop's time. Nothing may block in it."""
+    """A clock that reads the running loop's time. It does not support blocking sleeps."""
 
     def monotonic_s(self) -> float:
         return asyncio.get_running_loop().time()
@@ -78,13 +77,14 @@ class VirtualClock:
 
 
 class OrderLatency:
-    """The order-latency function: the processor's own batch, schedule and event loop, with a
-    handler that takes the time that the record asks for. ``handler`` is what the runtime calls."""
+    """Simulates the order-latency function with the real batch processing code and a record handler
+    that sleeps for ``handle_ms``. ``handler`` is the Lambda handler."""
 
     def __init__(
         self, function: str, receiver: Receiver, workers: int, random: Random, observer: Observer
     ) -> None:
-        """``workers``: handlers at once, by key. ``observer`` is told what the processor counts."""
+        """``workers`` is the number of concurrent keys. ``observer`` receives the processor's
+        metrics."""
         self._metrics = BatchMetrics(function, write=self._tell)
         self._observer = observer
         self._receiver = receiver
@@ -178,10 +178,10 @@ class SimulatedRun(Course):
             elapsed_s = asyncio.get_running_loop().time() - begun_s
             self.progress.update(self.collector, elapsed_s, self.experiment.seconds)
 
-    # --- who reads ------------------------------------------------------------------------------
+    # --- consumers ------------------------------------------------------------------------------
 
     async def _reader(self, named: ConsumerRecord, consumer: Consumer) -> Coroutine[Any, Any, None]:
-        """What has to run from now on."""
+        """Sets up a consumer, and returns the coroutine that runs it."""
         receiver = Receiver(named.label, self.collector.tell, wall_ms)
         arn = None
         if consumer.kind in FAN_OUT_KINDS:
@@ -256,8 +256,8 @@ class SimulatedRun(Course):
         )
 
     def _caller(self, arn: str | None) -> Caller:
-        """One standard mapping on a shard is never refused, as in the published measurement;
-        nothing says so of several, so they share the shard's reads as everybody does."""
+        """A single standard mapping is never throttled, as in the published measurement. There is
+        no such evidence for several mappings, so they are throttled like other clients."""
         standard = sum(each.kind == "lambda-standard" for each in self.named)
         return Caller.API if arn is None and standard > 1 else Caller.EVENT_SOURCE_MAPPING
 
@@ -267,8 +267,8 @@ class SimulatedRun(Course):
         )
 
     def _random(self, purpose: str) -> Random:
-        """A generator of its own for each purpose, so that one more draw here changes nothing
-        there."""
+        """Returns a separate generator for each purpose, so that an additional draw for one purpose
+        does not change the others."""
         return Random(f"{self.experiment.service.seed}/{purpose}")
 
     # --- the result -----------------------------------------------------------------------------
@@ -287,10 +287,10 @@ class SimulatedRun(Course):
 
 
 async def _late(seconds: float, poller: GetRecordsLoop) -> None:
-    """Loops do not start in step: processes do not either."""
+    """Starts a poller after a delay, because real processes do not start simultaneously."""
     await asyncio.sleep(seconds)
     await poller.run()
 
 
 async def _forget(message: dict[str, Any]) -> None:
-    """The on-failure destination: nobody reads it in a run."""
+    """An on-failure destination that discards its messages."""

@@ -1,7 +1,8 @@
-"""What the service keeps: streams with their shards, consumers and settings, in one account.
+"""The state of one account: its streams with their shards, consumers and settings.
 
-Changes take time (CREATING, UPDATING, DELETING). They are kept with the moment at which they take
-effect and applied by ``settle(now)``, which every operation calls first: no timer is needed.
+A change takes time, during which the status is CREATING, UPDATING or DELETING. Each change is
+stored with its due time. Every operation first calls ``settle(now)`` to apply the changes that are
+due, so no timer is needed.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _SHARD_ID = re.compile(r"shardId-0*(\d{1,12})", re.ASCII)
 
 
 def full_shard_id(shard_id: str) -> str:
-    """``shardId-0`` names ``shardId-000000000000``."""
+    """Expands an abbreviated ID such as ``shardId-0`` to ``shardId-000000000000``."""
     match = _SHARD_ID.fullmatch(shard_id)
     return shard_id if match is None else f"shardId-{int(match[1]):012d}"
 
@@ -55,12 +56,12 @@ class OpenSubscription(Protocol):
 
 @dataclass(slots=True)
 class ShardAccess:
-    """What a consumer did on one shard: its calls, its bytes, its current subscription."""
+    """A consumer's rate limits and current subscription on one shard."""
 
     calls: TokenBucket
     push_bytes: TokenBucket
     subscribed_ms: float = float("-inf")
-    """When it last subscribed with success."""
+    """The time of the last successful subscription."""
     subscription: OpenSubscription | None = None
 
 
@@ -72,12 +73,12 @@ class StreamConsumer:
     arn: str
     created_ms: float
     active_ms: float
-    """From when on it is ACTIVE."""
+    """When the consumer becomes ACTIVE."""
     tags: dict[str, str] = field(default_factory=dict)
     gone_ms: float | None = None
-    """From when on a consumer that is being deleted is gone."""
+    """When the deletion completes, if the consumer is being deleted."""
     access: dict[int, ShardAccess] = field(default_factory=dict)
-    """By shard number."""
+    """The consumer's state on each shard, by shard number."""
 
     def status(self, now_ms: float) -> str:
         if self.gone_ms is not None:
@@ -103,7 +104,7 @@ class StreamConsumer:
 
 @dataclass(frozen=True, slots=True)
 class ReshardStep:
-    """One parent becomes two children (a split), or two that touch become one (a merge)."""
+    """A split of one parent into two children, or a merge of two adjacent parents into one."""
 
     parents: tuple[HashKeyRange, ...]
     children: tuple[HashKeyRange, ...]
@@ -121,10 +122,10 @@ def merge(low: HashKeyRange, high: HashKeyRange) -> ReshardStep:
 
 
 def steps_to(current: Iterable[HashKeyRange], count: int) -> list[ReshardStep]:
-    """How to get to an even partition by splits and merges only, in the order to take them: the
-    service does it so too, short-lived shards included (UpdateShardCount, API Reference).
+    """Returns the splits and merges, in order, that produce ``count`` shards of equal size.
 
-    ``current`` covers the space without gaps, in order.
+    The service works in the same way, and also creates short-lived shards (UpdateShardCount, API
+    Reference). ``current`` must be sorted and cover all hash keys.
     """
     starts = [target.start for target in even_ranges(count)]
     steps: list[ReshardStep] = []
@@ -151,7 +152,7 @@ def steps_to(current: Iterable[HashKeyRange], count: int) -> list[ReshardStep]:
 
 @dataclass(slots=True)
 class StreamSettings:
-    """What a caller may change, and what is only echoed (encryption, monitoring, mode)."""
+    """A stream's configuration. Encryption, monitoring and mode are reported but not modeled."""
 
     retention_h: int = 24
     mode: str = "PROVISIONED"
@@ -167,7 +168,7 @@ class StreamSettings:
 
 @dataclass(slots=True)
 class Change:
-    """Takes effect at ``due_ms``; until then the stream's status is ``status``."""
+    """A pending change. The stream has ``status`` until the change takes effect at ``due_ms``."""
 
     due_ms: float
     status: str
@@ -191,9 +192,9 @@ class Stream:
         self.created_ms = created_ms
         self.settings = settings
         self.shards: list[Shard] = []
-        """By number, also the closed ones."""
+        """All shards, including closed ones, indexed by shard number."""
         self.open_shards: list[Shard] = []
-        """In the order of their hash keys."""
+        """The open shards, sorted by hash key."""
         self.consumers: dict[str, StreamConsumer] = {}
         self.scaled_ms: deque[float] = deque()
         """When UpdateShardCount was called in the last 24 hours."""
@@ -204,7 +205,7 @@ class Stream:
         self._random = random
         self._changes: list[Change] = []
         self._leaving: list[float] = []
-        """When the consumers that are being deleted are gone."""
+        """When each pending consumer deletion completes."""
         self._open_starts: list[int] = []
 
     # --- changes that take time -------------------------------------------------------------
@@ -213,11 +214,11 @@ class Stream:
         self._changes.append(change)
 
     def delete(self, change: Change) -> None:
-        """Whatever else was under way no longer matters."""
+        """Schedules the deletion, and discards all other pending changes."""
         self._changes = [change]
 
     def settle(self, now_ms: float) -> None:
-        """Applies what has become due by ``now_ms``."""
+        """Applies the changes that are due at ``now_ms``."""
         while self._changes and self._changes[0].due_ms <= now_ms:
             due = self._changes.pop(0)
             due.apply(due.due_ms)
@@ -228,7 +229,7 @@ class Stream:
                     del self.consumers[name]
 
     def deregister(self, consumer: StreamConsumer, gone_ms: float) -> None:
-        """The consumer is DELETING until then."""
+        """Marks the consumer as DELETING until ``gone_ms``."""
         if consumer.gone_ms is None:
             consumer.gone_ms = gone_ms
             self._leaving.append(gone_ms)
@@ -243,7 +244,7 @@ class Stream:
 
     @property
     def usable(self) -> bool:
-        """Whether records can be written and read: also while UPDATING."""
+        """Whether records can be written and read."""
         return self.status in ("ACTIVE", "UPDATING")
 
     # --- shards -----------------------------------------------------------------------------
@@ -279,7 +280,7 @@ class Stream:
         self._open_starts = [shard.keys.start for shard in self.open_shards]
 
     def next_shard(self) -> Shard:
-        """Under the distribution strategy AUTO."""
+        """Chooses the next shard in rotation, for the distribution strategy AUTO."""
         self._round_robin += 1
         return self.open_shards[self._round_robin % len(self.open_shards)]
 
@@ -293,15 +294,15 @@ class Stream:
         return self.shards[int(match[1])]
 
     def horizon_ms(self, now_ms: float) -> float:
-        """What was written before it is gone."""
+        """Returns the trim horizon. Records that were written before it have expired."""
         return now_ms - self.settings.retention_h * MS_PER_HOUR
 
     def expired(self, shard: Shard, now_ms: float) -> bool:
-        """A closed shard that retention has passed: no longer listed nor readable."""
+        """Whether the shard closed before the trim horizon, and so cannot be listed or read."""
         return shard.closed_ms is not None and shard.closed_ms < self.horizon_ms(now_ms)
 
     def listed(self, now_ms: float, after: str = "") -> list[Shard]:
-        """From the one after the shard ``after`` on."""
+        """Returns the unexpired shards that follow the shard ID ``after``."""
         first = full_shard_id(after)
         return [s for s in self.shards if s.shard_id > first and not self.expired(s, now_ms)]
 
@@ -315,9 +316,9 @@ class Stream:
         return sum(shard.held_bytes for shard in self.shards)
 
     def described(self) -> dict[str, Any]:
-        """The part that DescribeStream and DescribeStreamSummary have in common.
+        """Returns the fields that DescribeStream and DescribeStreamSummary have in common.
 
-        Never a ``StreamId``: SDKs derive the endpoint from a well-formed one and would call AWS
+        ``StreamId`` is omitted. SDKs derive an endpoint from a well-formed one, and would call AWS
         instead of the configured URL.
         """
         settings = self.settings
@@ -342,7 +343,7 @@ _UNITS = {
     "Milliseconds": "Milliseconds",
     "MillisBehindLatest": "Milliseconds",
 }
-"""By the end of a metric's name."""
+"""Maps the suffix of a metric's name to its unit."""
 
 Request = Mapping[str, Any]
 
@@ -351,13 +352,13 @@ Request = Mapping[str, Any]
 
 
 def _sealed(*values: Any) -> str:
-    """An opaque text with a checksum, which only its maker reads."""
+    """Encodes the values as an opaque token with a checksum."""
     payload = orjson.dumps(values)
     return base64.b64encode(zlib.crc32(payload).to_bytes(4, "big") + payload).decode("ascii")
 
 
 def _opened(text: str) -> list[Any]:
-    """The values, or none if this is no token of ours."""
+    """Decodes a token. Returns an empty list if ``_sealed`` did not create it."""
     try:
         raw = base64.b64decode(text, validate=True)
     except ValueError:
@@ -370,10 +371,10 @@ def _opened(text: str) -> list[Any]:
 
 @dataclass(frozen=True, slots=True)
 class ShardIterator:
-    """A position in a shard: ``index`` records were written before it.
+    """A position in a shard, after its first ``index`` records.
 
-    Tokens name a stream by its number in this account, so that one of a deleted stream is not
-    taken for one of its successor of the same name.
+    ``generation`` identifies the stream, so that an iterator of a deleted stream is not valid for a
+    new stream with the same name.
     """
 
     generation: int
@@ -381,16 +382,16 @@ class ShardIterator:
     index: int
     issued_ms: float
     serial: int = 0
-    """Makes every answer's iterator a new one, as the service's are."""
+    """Makes the iterator in each response unique, as it is on AWS."""
 
     def text(self) -> str:
         return _sealed(self.generation, self.shard, self.index, self.issued_ms, self.serial)
 
 
 def shard_iterator(text: str) -> ShardIterator:
-    """Quotes around it are tolerated, as the service does.
+    """Decodes an iterator. Like the service, it ignores surrounding quotes.
 
-    Raises ``InvalidArgumentException`` for anything that GetShardIterator did not issue.
+    Raises ``InvalidArgumentException`` for an iterator that this model did not issue.
     """
     values = _opened(text.strip('"'))
     if not values or not isinstance(values[0], int):
@@ -400,8 +401,8 @@ def shard_iterator(text: str) -> ShardIterator:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Where a listing goes on: ``after`` is the last item shown, ``options`` what the first call
-    asked for."""
+    """The content of a ``NextToken``: the last item returned (``after``) and the ``options`` of the
+    first call."""
 
     operation: str
     generation: int
@@ -414,7 +415,8 @@ class Page:
 
 
 def page(text: str, operation: str) -> Page:
-    """Raises ``InvalidArgumentException`` for a token of another operation, or of nobody."""
+    """Decodes a ``NextToken``. Raises ``InvalidArgumentException`` if it is malformed or belongs to
+    another operation."""
     values = _opened(text)
     if not values or not isinstance(values[0], str):
         raise errors.invalid_argument("The NextToken is invalid.")
@@ -444,7 +446,7 @@ class Account:
         self.faults = faults
         self.streams: dict[str, Stream] = {}
         self.generations: dict[int, Stream] = {}
-        """Every stream there ever was, as tokens name them."""
+        """All streams, including deleted ones, by the generation number that tokens contain."""
         self.held_bytes = 0
         """Payload of all records that retention has not removed yet; see ``room_for``."""
         self.serial = 0
@@ -454,20 +456,20 @@ class Account:
         self.visibility = self.random("visibility")
 
     def random(self, purpose: str) -> Random:
-        """A generator of its own for each purpose, so that one more draw here changes nothing
-        there."""
+        """Returns a separate generator for each purpose, so that an additional draw for one purpose
+        does not change the others."""
         return Random(f"{self._seed}/{purpose}")
 
-    # --- finding ----------------------------------------------------------------------------
+    # --- lookups ----------------------------------------------------------------------------
 
     def no_stream(self, name: str) -> errors.ServiceError:
         return errors.not_found(f"Stream {name} under account {self.account} not found.")
 
     def stream(self, request: Request, now_ms: float) -> Stream:
-        """The stream that ``StreamName``, ``StreamARN`` or both name, with its changes settled.
+        """Returns the stream that the request names, after applying its due changes.
 
-        Raises ``ResourceNotFoundException``, or ``InvalidArgumentException`` if the request names
-        none, or two different ones.
+        Raises ``ResourceNotFoundException`` if it does not exist, and ``InvalidArgumentException``
+        if ``StreamName`` and ``StreamARN`` are both missing or name different streams.
         """
         name, arn = request.get("StreamName"), request.get("StreamARN")
         if arn is not None:
@@ -494,14 +496,15 @@ class Account:
         return None if stream.gone else stream
 
     def usable_stream(self, request: Request, now_ms: float) -> Stream:
-        """For records: a stream that is CREATING or DELETING has none."""
+        """Returns the stream for a read or write. A CREATING or DELETING stream is not found."""
         stream = self.stream(request, now_ms)
         if not stream.usable:
             raise self.no_stream(stream.name)
         return stream
 
     def active_stream(self, request: Request, now_ms: float) -> Stream:
-        """For changes: they need the status ACTIVE (``ResourceInUseException`` otherwise)."""
+        """Returns the stream for a change. Raises ``ResourceInUseException`` unless it is
+        ACTIVE."""
         stream = self.stream(request, now_ms)
         if stream.status != "ACTIVE":
             raise errors.in_use(
@@ -511,12 +514,12 @@ class Account:
         return stream
 
     def settled_streams(self, now_ms: float) -> list[Stream]:
-        """By name, as ListStreams shows them."""
+        """Returns the existing streams, sorted by name as in ListStreams."""
         found = (self.existing(name, now_ms) for name in sorted(self.streams))
         return [stream for stream in found if stream is not None]
 
     def shard(self, stream: Stream, shard_id: str, now_ms: float) -> Shard:
-        """Raises ``ResourceNotFoundException`` for a shard that never was or that is expired."""
+        """Raises ``ResourceNotFoundException`` if the shard does not exist or has expired."""
         shard = stream.shard_named(shard_id)
         if shard is None or stream.expired(shard, now_ms):
             raise errors.not_found(
@@ -526,7 +529,7 @@ class Account:
         return shard
 
     def consumer(self, request: Request, now_ms: float) -> tuple[Stream, StreamConsumer]:
-        """By ``ConsumerARN``, or by ``StreamARN`` and ``ConsumerName``."""
+        """Finds a consumer by ``ConsumerARN``, or by ``StreamARN`` and ``ConsumerName``."""
         arn, name, stream_arn = (
             request.get(member) for member in ("ConsumerARN", "ConsumerName", "StreamARN")
         )
@@ -546,8 +549,8 @@ class Account:
         return stream, consumer
 
     def site(self, operation: str, request: object) -> Site:
-        """Where a request goes, told from its raw members, for the fault plan. Never raises: a
-        request that makes no sense is at no stream."""
+        """Returns the target of an unvalidated request, for matching fault rules. A malformed
+        request yields a site without a stream instead of an error."""
         if isinstance(request, bytes):
             with suppress(ValueError):
                 request = orjson.loads(request)
@@ -580,7 +583,8 @@ class Account:
     # --- limits -----------------------------------------------------------------------------
 
     def admit(self, operation: str, now_ms: float) -> None:
-        """Counts a control call; raises ``LimitExceededException`` over the account's rate."""
+        """Counts a control plane call. Raises ``LimitExceededException`` if it exceeds the
+        account's rate."""
         rates = self.limits.calls_per_s
         if rates is None or operation not in rates:
             return
@@ -592,8 +596,8 @@ class Account:
         calls.charge(now_ms, 1)
 
     def room_for(self, size_bytes: int, now_ms: float) -> None:
-        """Raises ``LocalKinesisMemoryFull`` if the records would not fit the memory cap, after
-        retention was applied everywhere."""
+        """Raises ``LocalKinesisMemoryFull`` if ``size_bytes`` more would exceed the memory cap,
+        even after expired records are removed from all streams."""
         cap = self.limits.memory_bytes
         if cap is None or self.held_bytes + size_bytes <= cap:
             return
@@ -604,8 +608,8 @@ class Account:
             raise errors.memory_full(self.held_bytes, cap)
 
     def check_shard_room(self, more: int) -> None:
-        """Raises ``LimitExceededException`` if ``more`` open shards are over the account's
-        limit."""
+        """Raises ``LimitExceededException`` if ``more`` additional open shards would exceed the
+        account's limit."""
         limit, present = self.limits.shards_per_account, self.open_shard_count
         if limit is not None and present + more > limit:
             raise errors.limit_exceeded(
@@ -624,7 +628,7 @@ class Account:
     # --- metrics ----------------------------------------------------------------------------
 
     def emit(self, now_ms: float, values: Mapping[str, float], **names: str) -> None:
-        """Metrics in the namespace ``AWS/Kinesis``; ``names`` are their dimensions."""
+        """Publishes metrics in the namespace ``AWS/Kinesis``, with ``names`` as dimensions."""
         if self._observer is not None:
             for name, value in values.items():
                 unit = next((unit for end, unit in _UNITS.items() if name.endswith(end)), "Count")
@@ -634,20 +638,20 @@ class Account:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One request on its way through the model."""
+    """A request and its context, as an operation receives them."""
 
     account: Account
     operation: str
     request: dict[str, Any]
-    """Checked: see ``shape.checked``."""
+    """The parameters, validated by ``shape.checked``."""
     now_ms: float
     caller: Caller = Caller.API
     took_ms: float = 0.0
-    """What the client waits for the answer; the latency metrics say it."""
+    """How long the client waits for the response. The latency metrics report this value."""
 
     def next_page(self) -> Page:
-        """What ``NextToken`` says. Raises ``ExpiredNextTokenException`` for one older than
-        300 s."""
+        """Decodes the request's ``NextToken``. Raises ``ExpiredNextTokenException`` if it is older
+        than ``token_life_s``."""
         found = page(self.request["NextToken"], self.operation)
         life_s, age_s = self.account.limits.token_life_s, (self.now_ms - found.issued_ms) / 1000
         if life_s is not None and age_s > life_s:
@@ -658,7 +662,7 @@ class Call:
         return found
 
     def check_dry_run(self) -> None:
-        """Raises ``DryRunOperationException`` if the caller asked only whether the call would
-        succeed: it would."""
+        """Raises ``DryRunOperationException`` if the request sets ``DryRun``. Call this after all
+        other checks have passed."""
         if self.request.get("DryRun", False):
             raise errors.dry_run()

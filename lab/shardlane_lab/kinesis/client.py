@@ -1,4 +1,4 @@
-"""The model with a clock, in this process: on a real event loop or in virtual time."""
+"""An in-process client of the model, for a real event loop or virtual time."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from shardlane_lab.kinesis.limits import Caller
 from shardlane_lab.kinesis.model import SUBSCRIBE, Kinesis, shown
 
 _SHORTEST_MS = 0.001
-"""Below the resolution of an epoch in milliseconds: a wait must move the clock, or its loop would
-spin in virtual time."""
+"""The minimum wait. A shorter one might not advance an epoch time in milliseconds, and the waiting
+loop would then spin forever in virtual time."""
 
 
 async def changed_within(changed: asyncio.Event, ms: float) -> None:
-    """Returns when ``changed`` was set since the last call, or after so many milliseconds."""
+    """Waits until ``changed`` is set or ``ms`` milliseconds have passed, and then clears it."""
     with suppress(TimeoutError):
         async with asyncio.timeout(None if ms == float("inf") else max(ms, _SHORTEST_MS) / 1000):
             await changed.wait()
@@ -29,10 +29,10 @@ _CUT = "the connection was reset (injected fault)"
 
 
 class InProcessKinesis:
-    """Calls the model after (and before) the configured delays.
+    """Calls the model, and waits for the configured delays before and after each call.
 
-    Where a fault breaks the connection, ``ConnectionResetError`` is raised; where it corrupts a
-    frame, ``ConnectionError``.
+    A fault that breaks the connection raises ``ConnectionResetError``. A fault that corrupts a
+    frame raises ``ConnectionError``.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class InProcessKinesis:
         self._caller = caller
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
-        """Raises ``ServiceError``, also after the delays."""
+        """Returns the response or raises ``ServiceError``. The delays apply in both cases."""
         before_ms, after_ms = self._model.timing(operation, request)
         if before_ms:
             await asyncio.sleep(before_ms / 1000)
@@ -59,10 +59,11 @@ class InProcessKinesis:
         return answer
 
     def subscribe(self, request: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
-        """Opens the subscription at once (raises ``ServiceError``) and returns its events.
+        """Opens a subscription and returns its events. A rejected call raises ``ServiceError``
+        immediately.
 
-        The iteration ends when the subscription does, and raises ``ServiceError`` if that was an
-        exception event. Close the iterator (``aclose``) to unsubscribe earlier.
+        The iteration ends with the subscription, and raises ``ServiceError`` for an exception
+        event. To unsubscribe earlier, call the iterator's ``aclose``.
         """
         late_ms, _ = self._model.timing(SUBSCRIBE, request)
         subscription = self._model.subscribe(request, self._wall_ms(), self._caller)
@@ -97,11 +98,12 @@ class InProcessKinesis:
 
 
 async def _suffer(fault: Fault, subscription: Subscription, changed: asyncio.Event) -> None:
-    """Raises what the client of a broken subscription sees; returns for a clean end."""
+    """Reproduces a subscription fault as a client sees it: an error, a hang or a clean end."""
     if fault.kind is FaultKind.TRUNCATED_FRAME:
         return
     if fault.kind is FaultKind.SILENCE:
-        while not subscription.ended:  # nothing tells the client, not even the end
+        # The client is not notified, even when the subscription ends.
+        while not subscription.ended:
             await changed_within(changed, float("inf"))
         await asyncio.Event().wait()
     if fault.kind is FaultKind.EXCEPTION_FRAME:

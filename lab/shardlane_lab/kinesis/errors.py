@@ -1,12 +1,7 @@
-"""What the service answers when it refuses.
+"""The errors that the service returns.
 
-::
-
-    Exception
-    └── ServiceError          every refusal, with the service's code, message and HTTP status
-
-One class and not one per code: shells need the code only to write ``__type``, and a client sees
-what botocore makes of it. What is below is the refusals in the service's own words.
+All error codes share the class ``ServiceError``. The server needs the code only for ``__type``,
+from which botocore creates the specific exception for the client.
 """
 
 from __future__ import annotations
@@ -15,11 +10,10 @@ from functools import partial
 
 
 class ServiceError(Exception):
-    """A refusal of Amazon Kinesis.
+    """An error response from Kinesis.
 
-    ``code`` is the name on the wire (``__type``), e.g.
-    ``ProvisionedThroughputExceededException``; ``status`` is 400 for the caller's fault and 500
-    for the service's.
+    ``code`` is the ``__type`` on the wire, such as ``ProvisionedThroughputExceededException``.
+    ``status`` is 400 for a client error and 500 for a server error.
     """
 
     def __init__(self, code: str, message: str, status: int = 400) -> None:
@@ -35,7 +29,7 @@ class ServiceError(Exception):
 invalid_argument = partial(ServiceError, "InvalidArgumentException")
 validation = partial(ServiceError, "ValidationException")
 serialization = partial(ServiceError, "SerializationException")
-"""The body is not what the protocol says (not JSON, a string where a number belongs)."""
+"""The body violates the protocol: for example, it is not JSON, or a number is a string."""
 unknown_operation = partial(ServiceError, "UnknownOperationException")
 not_found = partial(ServiceError, "ResourceNotFoundException")
 in_use = partial(ServiceError, "ResourceInUseException")
@@ -47,14 +41,14 @@ internal_failure = partial(ServiceError, "InternalFailureException", status=500)
 
 
 def dry_run() -> ServiceError:
-    """The caller asked only whether the call would succeed, and it would."""
+    """Returns the response to a dry run that would have succeeded."""
     return ServiceError(
         "DryRunOperationException", "The request would have succeeded, but DryRun was set."
     )
 
 
 def memory_full(held_bytes: int, cap_bytes: int) -> ServiceError:
-    """Ours alone: the service has disks. Named so that nobody takes it for a service limit."""
+    """Returns an error that AWS does not have. Its name shows that it is not a service quota."""
     return ServiceError(
         "LocalKinesisMemoryFull",
         f"The local Kinesis holds {held_bytes} bytes of records, and the limit is {cap_bytes}: "

@@ -14,8 +14,8 @@ from shardlane_lab.kinesis.shard import Shard, StoredRecord
 from shardlane_lab.kinesis.streams import checked_tags
 
 HEARTBEAT_MS = 5000.0
-"""An idle subscription gets an event without records this often: observed, not documented. Clients
-give up after ten seconds of silence (lifion) or more."""
+"""The interval between empty events on an idle subscription. It was observed on AWS, and is not
+documented. Clients time out after ten seconds of silence (lifion-kinesis) or more."""
 EVENT_BYTES = 1024 * 1024
 EVENT_RECORDS = 10_000
 
@@ -95,10 +95,10 @@ def deregister_stream_consumer(call: Call) -> dict[str, Any]:
 
 
 def subscribe_to_shard(call: Call) -> Subscription:
-    """The subscription; an older one of the same consumer and shard ends.
+    """Opens a subscription, and ends the consumer's previous subscription to the shard.
 
-    Raises ``ResourceInUseException`` within five seconds of a successful call,
-    ``LimitExceededException`` over one call a second (SubscribeToShard, API Reference).
+    Raises ``ResourceInUseException`` within five seconds of a successful call, and
+    ``LimitExceededException`` above one call per second (SubscribeToShard, API Reference).
     """
     account, now_ms = call.account, call.now_ms
     stream, consumer = account.consumer({"ConsumerARN": call.request["ConsumerARN"]}, now_ms)
@@ -147,10 +147,10 @@ def _admit(call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAcce
 
 
 class Subscription:
-    """Something to ask: what is due now, and when is more due?
+    """The state of one SubscribeToShard call. It performs no I/O and never waits.
 
-    A shell asks ``next_event`` until it is None, waits until ``next_due_ms`` or until
-    ``on_change`` is called, and asks again.
+    The client or server calls ``next_event`` until it returns None. It then waits until
+    ``next_due_ms``, or until ``on_change`` is called, and repeats.
     """
 
     def __init__(
@@ -177,21 +177,22 @@ class Subscription:
         self._expires_ms = float("inf") if life_s is None else now_ms + life_s * 1000
         self._beat_ms = now_ms + HEARTBEAT_MS
         self._head_due_ms: float | None = None
-        """Of the record at ``_index``; drawn once."""
+        """When the record at ``_index`` is due. Its random delay is drawn only once."""
         self.first_fault = self._fault(FaultKind.EXCEPTION_FIRST)
-        """What happens instead of the first frame."""
+        """The fault that replaces the first frame, if any."""
         self.fault: Fault | None = None
-        """What goes wrong with the event just taken on its way."""
+        """The fault to apply while delivering the most recent event, if any."""
         self.on_change: Callable[[], None] | None = None
-        """Set by the shell: called when ``next_due_ms`` may have come nearer."""
+        """A callback that signals that an event may be due earlier than ``next_due_ms``
+        reported."""
         self.ended = False
-        """No event will come any more: ``error`` says why, None is a clean end."""
+        """Whether the subscription has ended. ``error`` is the cause, or None after a clean end."""
         self.error: errors.ServiceError | None = None
         shard.watchers.add(self._changed)
 
     def next_event(self, now_ms: float) -> dict[str, Any] | None:
-        """The event that is due, its records as ``StoredRecord``s, or None: then look at ``ended``
-        and ``next_due_ms``."""
+        """Returns the event that is due, with its records as ``StoredRecord`` objects. If it
+        returns None, check ``ended`` and ``next_due_ms``."""
         if self.ended:
             return None
         self._stream.settle(now_ms)
@@ -204,7 +205,7 @@ class Subscription:
         return None
 
     def next_due_ms(self, now_ms: float) -> float:
-        """When the next event or the end is due if nothing else happens."""
+        """Returns when the next event or the expiry is due, unless the shard changes first."""
         due_ms = min(self._expires_ms, self._beat_ms, self._stream.next_change_ms)
         if self._index < self._shard.end_index:
             ready_ms = self._access.push_bytes.ready_ms(now_ms, 1)
@@ -212,24 +213,25 @@ class Subscription:
         return now_ms if self._at_shard_end else due_ms
 
     def close(self) -> None:
-        """Ends it cleanly: the client left, five minutes are over, or another took over."""
+        """Ends the subscription without an error: the client disconnected, the subscription
+        expired, or a newer one replaced it."""
         self.ended = True
         self._shard.watchers.discard(self._changed)
         if self._access.subscription is self:
             self._access.subscription = None
 
     def fail(self, error: errors.ServiceError) -> None:
-        """Ends it with an exception event."""
+        """Ends the subscription with an exception event."""
         if not self.ended:
             self.error = error
             self.supersede()
 
     def supersede(self) -> None:
-        """Ends it from outside and wakes its shell."""
+        """Ends the subscription and notifies its reader through ``on_change``."""
         self.close()
         self._changed()
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _changed(self) -> None:
         if self.on_change is not None:
@@ -244,8 +246,8 @@ class Subscription:
         return not self._shard.open and self._index >= self._shard.end_index
 
     def _due_ms(self) -> float:
-        """When the next record is pushed. One that draws a shorter delay than the record before it
-        waits for it: records are taken in their order."""
+        """Returns when the next record is pushed. Records are pushed in order, so a record with a
+        short delay waits for the one before it."""
         if self._head_due_ms is None:
             delay_ms = self._account.delays.push_ms(self._random, self._caller)
             self._head_due_ms = self._shard.record(self._index).written_ms + delay_ms
@@ -282,8 +284,8 @@ class Subscription:
             event["ContinuationSequenceNumber"] = records[-1].sequence_number
             self._maybe_repeat(len(records))
         elif self._at_shard_end:
-            # The end is an event of its own: lifion-kinesis, for one, drops the records of an
-            # event that has no number to continue from.
+            # The end of a shard is a separate event, because some clients, such as lifion-kinesis,
+            # drop the records of an event without a continuation sequence number.
             event["ChildShards"] = self._shard.child_shards()
             self.close()
         else:
@@ -291,15 +293,16 @@ class Subscription:
         return event
 
     def _maybe_repeat(self, count: int) -> None:
-        """A fault by request: the last records come again."""
+        """Rewinds the position if a duplicate fault fires, so that the last records are
+        repeated."""
         fault = self._fault(FaultKind.DUPLICATE)
         if fault is not None:
             self._index -= min(fault.records, count)
             self._head_due_ms = None
 
     def _behind_ms(self, now_ms: float) -> int:
-        """The age of the next record, 0 at the tip. One that is only on its way (its delay has
-        not passed) does not count as unread."""
+        """Returns the age of the next record, or 0 if no record is due. A record whose delay has
+        not passed does not count as unread."""
         if self._index >= self._shard.end_index or self._due_ms() > now_ms:
             return 0
         return max(0, int(now_ms - self._shard.record(self._index).written_ms))

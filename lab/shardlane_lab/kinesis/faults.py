@@ -1,8 +1,7 @@
-"""Faults by request: what goes wrong, where, how often. Seeded, so that a run can be repeated.
+"""Fault injection for the local Kinesis. It is seeded, so that a run can be repeated.
 
-A plan is a list of rules. Each rule counts the places that it matches; at a match it fires with
-its probability, and goes on firing for ``burst`` matches in all. Rules come from a TOML or JSON
-file::
+A plan is a list of rules. A rule fires with its probability each time that it matches a call or an
+event, and then fires for ``burst`` consecutive matches. Rules come from a TOML or JSON file::
 
     seed = 7
 
@@ -32,29 +31,29 @@ from shardlane_lab.kinesis.shape import service_operations
 
 class FaultKind(Enum):
     THROTTLE = "throttle"
-    """The call (of PutRecords: the entry) is refused as over its rate."""
+    """The call, or one entry of a PutRecords call, is throttled."""
     INTERNAL_ERROR = "internal-error"
     """The call fails with status 500."""
     LATENCY = "latency"
     """The call takes ``ms`` longer."""
     LOST_ANSWER = "lost-answer"
-    """The call is carried out and the connection breaks before the answer."""
+    """The call takes effect, but the connection breaks before the response."""
     EXPIRED_ITERATOR = "expired-iterator"
     DUPLICATE = "duplicate"
-    """The last ``records`` of what was just read come again."""
+    """The last ``records`` records of a read are delivered again."""
     CLOCK_SKEW = "clock-skew"
-    """Arrival time-stamps are off by ``ms`` plus or minus up to ``spread_ms``."""
+    """Arrival timestamps are shifted by ``ms``, plus or minus up to ``spread_ms``."""
     EXCEPTION_FIRST = "exception-first"
-    """An exception event where a subscription's first frame belongs."""
+    """An exception event replaces the first frame of a subscription."""
     EXCEPTION_FRAME = "exception-frame"
     CUT_BETWEEN_FRAMES = "cut-between-frames"
-    """The connection breaks after a frame: with a reset, or (``reset`` false) an end of stream."""
+    """The connection is reset after a frame, or closed normally if ``reset`` is false."""
     CUT_INSIDE_FRAME = "cut-inside-frame"
     TRUNCATED_FRAME = "truncated-frame"
-    """Half a frame and then the clean end of the answer."""
+    """The response ends cleanly after half of a frame."""
     CORRUPT_CRC = "corrupt-crc"
     SILENCE = "silence"
-    """The subscription stays open and nothing comes any more."""
+    """The subscription stays open but delivers no more events."""
 
 
 EVENT_KINDS = (
@@ -65,7 +64,7 @@ EVENT_KINDS = (
     FaultKind.CORRUPT_CRC,
     FaultKind.SILENCE,
 )
-"""Drawn once for each event of a subscription."""
+"""The faults that are evaluated once for each event of a subscription."""
 
 _PLACES: Mapping[FaultKind, tuple[str, ...]] = {
     FaultKind.EXPIRED_ITERATOR: ("GetRecords",),
@@ -73,12 +72,12 @@ _PLACES: Mapping[FaultKind, tuple[str, ...]] = {
     FaultKind.CLOCK_SKEW: ("PutRecord", "PutRecords"),
     **dict.fromkeys((FaultKind.EXCEPTION_FIRST, *EVENT_KINDS), ("SubscribeToShard",)),
 }
-"""The operations at which a kind happens; those that are not here happen at any."""
+"""The operations to which each kind of fault applies. Other kinds apply to all operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """Where something could go wrong; None where it does not apply."""
+    """The operation and resources against which rules are matched. Unused fields are None."""
 
     operation: str
     stream: str | None = None
@@ -88,7 +87,7 @@ class Site:
 
 @checked_dataclass(frozen=True, slots=True, kw_only=True, config=STRICT)
 class Fault:
-    """A rule. A field of the site that is None matches everything."""
+    """A fault injection rule. An operation, stream, shard or consumer of None matches any value."""
 
     kind: FaultKind
     operation: str | None = None
@@ -98,20 +97,20 @@ class Fault:
     """A consumer's name."""
     probability: Annotated[float, Field(ge=0, le=1)] = 1.0
     after: NonNegativeInt = 0
-    """How many matches pass before it may fire."""
+    """The number of matches to skip before the rule can fire."""
     times: NonNegativeInt | None = None
-    """How often it fires at most."""
+    """The maximum number of times that the rule fires."""
     burst: PositiveInt = 1
-    """How many matches in a row it fires once it has begun."""
+    """The number of consecutive matches for which the rule fires once it is triggered."""
     ms: float = 0.0
     spread_ms: NonNegativeFloat = 0.0
     records: PositiveInt = 1
     code: str = "InternalFailureException"
-    """Of an exception event."""
+    """The error code of an exception event."""
     reset: bool = True
 
     def __post_init__(self) -> None:
-        """A rule that can never fire is a mistake."""
+        """Rejects a rule that could never take effect."""
         if self.kind is FaultKind.LATENCY and self.ms < 0:
             raise ValueError(f"ms of a latency fault must be 0 or more, got {self.ms}")
         if self.operation is None:
@@ -129,7 +128,7 @@ class Fault:
             )
 
     def exception(self) -> ServiceError:
-        """What an exception event says."""
+        """Returns the error for an exception event."""
         return ServiceError(self.code, "Injected fault.")
 
     def matches(self, site: Site) -> bool:
@@ -149,7 +148,7 @@ class _Count:
 
 
 class FaultPlan:
-    """Rules with their counters and their generator."""
+    """A set of fault rules, with their counters and a seeded random number generator."""
 
     def __init__(self, rules: tuple[Fault, ...] = (), seed: int = 0) -> None:
         self.rules = rules
@@ -161,7 +160,8 @@ class FaultPlan:
         return bool(self.rules)
 
     def draw(self, kinds: frozenset[FaultKind], site: Site) -> Fault | None:
-        """The first rule of these kinds that fires at ``site``; counts a match of each."""
+        """Returns the first rule of these kinds that fires at ``site``. Every matching rule
+        advances its counters."""
         fired: Fault | None = None
         for rule, count in zip(self.rules, self._counts, strict=True):
             if rule.kind in kinds and rule.matches(site) and self._fires(rule, count):
@@ -186,14 +186,14 @@ class FaultPlan:
         return True
 
     def skew_ms(self, site: Site) -> float:
-        """How far the clock that stamps an arrival is off."""
+        """Returns the offset to add to a record's arrival timestamp."""
         fault = self.draw_one(FaultKind.CLOCK_SKEW, site)
         if fault is None:
             return 0.0
         return fault.ms + self._random.uniform(-fault.spread_ms, fault.spread_ms)
 
     def as_dict(self) -> dict[str, Any]:
-        """As a file would say it, and how often each rule matched and fired."""
+        """Returns the plan in the file format, with how often each rule matched and fired."""
         shown = []
         for rule, count in zip(self.rules, self._counts, strict=True):
             values = {each.name: getattr(rule, each.name) for each in fields(rule)}
@@ -209,7 +209,7 @@ class _File:
 
 
 def fault_plan(values: object) -> FaultPlan:
-    """The plan that a parsed file says. Raises ``ValueError`` that names what is wrong."""
+    """Creates a plan from a parsed file. Raises ``ValueError`` if it is invalid."""
     read = from_table(_File, values, fault=Fault)
     return FaultPlan(read.fault, read.seed)
 

@@ -1,7 +1,7 @@
-"""One HTTP server for all that the lab serves: HTTP/1.1 and HTTP/2 on one port of this machine.
+"""The lab's HTTP server, which accepts HTTP/1.1 and HTTP/2 on one local port.
 
-A request arrives whole at ``handle(request, reply)``, which answers now, later or in parts.
-httptools parses HTTP/1.1, h2 parses HTTP/2; which one a client speaks shows in its first bytes.
+``handle(request, reply)`` receives each complete request, and can respond immediately, later or in
+parts. The first bytes of a connection select the parser: httptools for HTTP/1.1, or h2 for HTTP/2.
 """
 
 from __future__ import annotations
@@ -39,19 +39,19 @@ if TYPE_CHECKING:
     from hyperframe.frame import Frame, GoAwayFrame
 
 HOST = "127.0.0.1"
-"""Nothing of this listens to other machines."""
+"""The server accepts connections only from this machine."""
 BODY_BYTES = 32 * 1024 * 1024
 """A PutRecords request of 10 MiB is 14 MB as base64."""
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 _QUEUED_REQUESTS = 64
-"""How many requests a client may send ahead before we stop reading it."""
+"""The number of pipelined requests after which the server stops reading from a client."""
 _ONE_WRITE_BYTES = 64 * 1024
-"""Above it a copy costs more than a second write; the last packet is full then anyway."""
+"""For a larger body, copying costs more than a second write, and the last packet is full anyway."""
 _BUFFERED_BYTES = 256 * 1024
-"""How much of one HTTP/2 answer waits for the client's window before its sender has to."""
+"""The amount of an HTTP/2 response that is buffered for flow control before its sender pauses."""
 _RESET_AFTER_S = 0.1
-"""A reset sent at once would overtake what the client has not read yet."""
+"""An immediate reset would discard data that the client has not read yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,28 +59,28 @@ class Request:
     method: str
     path: str
     headers: Mapping[str, str]
-    """Names in lower case."""
+    """The header names are in lowercase."""
     body: bytes
 
 
 class Reply:
-    """One answer: ``send`` it whole, or ``start`` it and ``push`` parts until ``finish``.
+    """One response. Either ``send`` it whole, or call ``start``, ``push`` and ``finish``.
 
-    What is sent after the client left is dropped.
+    Data that is sent after the client has disconnected is discarded.
     """
 
     def __init__(self, connection: _Http1 | _Http2, stream_id: int = 0) -> None:
         self.closed = False
-        """Answered, or the client is gone."""
+        """Whether the response is complete or the client has disconnected."""
         self.full = False
-        """The client has not read enough of what was pushed: more would only pile up here."""
+        """Whether the sender should pause until the client has read more."""
         self.on_closed: Callable[[], None] | None = None
-        """Called when the client leaves before the end."""
+        """Called if the client disconnects before the response is complete."""
         self.on_room: Callable[[], None] | None = None
-        """Called when it is no longer ``full``."""
+        """Called when the reply is no longer ``full``."""
         self.stream_id = stream_id
         self.waiting: deque[bytes] = deque()
-        """What the client's HTTP/2 window does not let through yet."""
+        """Data that is waiting for the client's HTTP/2 flow control window."""
         self.ending = False
         self._connection = connection
 
@@ -93,23 +93,23 @@ class Reply:
             self._connection.start(self, status, headers)
 
     def push(self, data: bytes) -> None:
-        """One part, in one write."""
+        """Sends one part of the response in a single write."""
         if not self.closed:
             self._connection.push(self, data)
 
     def finish(self) -> None:
-        """The clean end of a started answer."""
+        """Completes a response that ``start`` began."""
         if not self.closed:
             self._connection.finish(self)
 
     def cut(self, reset: bool) -> None:
-        """Breaks the connection: with a reset, or with an end of stream where none belongs."""
+        """Breaks the connection with a TCP reset, or closes it before the response is complete."""
         if not self.closed:
             self.closed = True
             self._connection.cut(reset)
 
     def lost(self) -> None:
-        """The client left."""
+        """Records that the client has disconnected."""
         if not self.closed:
             self.closed = True
             if self.on_closed is not None:
@@ -135,9 +135,9 @@ class HttpServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self, port: int = 0) -> int:
-        """Listens on 127.0.0.1 (0: any free port) and returns the port.
+        """Listens on 127.0.0.1 and returns the port. Port 0 selects a free port.
 
-        Raises ``LabError`` that names the port if it cannot be had.
+        Raises ``LabError`` if the port is unavailable.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -153,18 +153,18 @@ class HttpServer:
         return bound
 
     def run(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """For an answer that takes time; cancelled when the server stops."""
+        """Runs a delayed response as a task, which is canceled when the server stops."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def stop(self) -> None:
-        """Ends the listener, every answer that is under way and every connection."""
+        """Closes the listener, cancels pending responses and aborts all connections."""
         self.stopped = True
         if self._server is not None:
-            # asyncio loses a connection that it is accepting while it is closed (CPython 3.11):
-            # stop accepting first, and let those that were accepted arrive.
+            # CPython 3.11 leaks a connection that is being accepted while the server closes. Stop
+            # accepting first, and let the accepted connections finish their setup.
             for listening in self._server.sockets:
                 asyncio.get_running_loop().remove_reader(listening.fileno())
             await asyncio.sleep(0)
@@ -181,7 +181,7 @@ class HttpServer:
 
 
 class _Connection(asyncio.Protocol):
-    """One socket, until its first bytes say which HTTP it speaks."""
+    """A connection whose first bytes have not yet identified the HTTP version."""
 
     transport: asyncio.Transport
 
@@ -227,13 +227,13 @@ class _Connection(asyncio.Protocol):
 
 
 class _Http1(_Connection):
-    """Requests of one connection are answered in their order."""
+    """An HTTP/1.1 connection, which responds to its requests in order."""
 
     def __init__(self, server: HttpServer) -> None:
         super().__init__(server)
         self._parser = httptools.HttpRequestParser(self)
         self._queue: deque[tuple[Request, bool]] = deque()
-        """With each request, whether the connection goes on after it."""
+        """The pending requests, each with its keep-alive flag."""
         self._current: Reply | None = None
         self._keep_alive = True
         self._paused = False
@@ -308,8 +308,8 @@ class _Http1(_Connection):
             self.server.handle(request, self._current)
 
     def send(self, reply: Reply, status: int, headers: Mapping[str, str], body: bytes) -> None:
-        """Head and body leave in one write: two cost 40 ms against a client's delayed
-        acknowledgement."""
+        """Writes the headers and a small body together. Two writes can take 40 ms because of the
+        client's delayed acknowledgment."""
         head = self._head(status, headers, f"content-length: {len(body)}")
         if len(body) > _ONE_WRITE_BYTES:
             self.transport.write(head)
@@ -343,7 +343,7 @@ class _Http1(_Connection):
             asyncio.get_running_loop().call_soon(self._next)
 
     def _refuse(self, status: int, message: str) -> None:
-        """Answers what was no request and ends the connection."""
+        """Responds to an invalid request and closes the connection."""
         self._refused, self._keep_alive = True, False
         body = message.encode()
         head = self._head(status, {"content-type": "text/plain"}, f"content-length: {len(body)}")
@@ -352,9 +352,12 @@ class _Http1(_Connection):
 
 
 class _H2(H2Connection):
-    """The AWS SDK for JavaScript sends GOAWAY as soon as it has a response's headers and reads on.
-    Stock h2 then refuses to send DATA; this takes the frame as the announcement it is: no new
-    streams from that side, the open ones go on (RFC 9113, section 6.8)."""
+    """An HTTP/2 connection that keeps sending after the client's GOAWAY frame.
+
+    The AWS SDK for JavaScript sends GOAWAY as soon as it has a response's headers, and continues to
+    read. h2 would then refuse to send DATA, although GOAWAY only rules out new streams (RFC 9113,
+    section 6.8).
+    """
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
         return [], [ConnectionTerminated()]
@@ -385,7 +388,7 @@ class _Http2(_Connection):
         try:
             events = self._http.receive_data(data)
         except ProtocolError:
-            self._transmit()  # h2 has written the GOAWAY that says what was wrong
+            self._transmit()  # h2 has queued a GOAWAY frame that describes the error.
             self.transport.close()
             return
         for event in events:
@@ -463,7 +466,7 @@ class _Http2(_Connection):
         self._transmit()
 
     def _send_waiting(self, reply: Reply) -> None:
-        """As much as the client's window takes."""
+        """Sends as much buffered data as the client's flow control window allows."""
         while reply.waiting and not self._paused:
             data = reply.waiting.popleft()
             window = self._http.local_flow_control_window(reply.stream_id)

@@ -16,22 +16,23 @@ class LimiterShape(Enum):
 
 
 class TokenBucket:
-    """``burst`` at once, refilled at ``rate_per_s``; a charge may take the level below zero.
+    """A bucket of ``burst`` tokens that refills at ``rate_per_s``. Its level can become negative.
 
-    ``allows`` and ``charge`` are apart because a call may have to pass several limits, and a
-    refused call uses up none of them; and because Lambda's poller is charged without being asked.
+    ``allows`` and ``charge`` are separate for two reasons. A call can be subject to several limits,
+    and must consume none of them if it is rejected. Also, Lambda's poller is charged without a
+    check.
 
-    An amount over ``burst`` passes when the bucket is full, and its debt holds up what follows:
-    otherwise a record larger than a second's worth could never be written. AWS does not say how it
-    counts; of the shapes tried, this one fits the published measurement.
+    An amount above ``burst`` is allowed when the bucket is full, and the deficit delays later
+    calls. Otherwise, a record above one second's quota could never be written. AWS does not
+    document its algorithm. Of those tried, this one fits the published measurement.
     """
 
     def __init__(self, rate_per_s: float, burst: float) -> None:
         self._rate_per_ms = rate_per_s / 1000.0
         self._burst = burst
         self._tolerance = rate_per_s * 1e-6
-        """An epoch in milliseconds, as a float, is exact to a quarter of a microsecond: a call at
-        the very moment its turn comes must pass."""
+        """Allows a call at exactly its due time, although a float epoch time in milliseconds is
+        accurate only to a quarter of a microsecond."""
         self._level = burst
         self._at_ms = float("-inf")
 
@@ -50,14 +51,15 @@ class TokenBucket:
         self._level -= amount
 
     def ready_ms(self, now_ms: float, amount: float) -> float:
-        """The earliest time from ``now_ms`` on at which ``amount`` is allowed."""
+        """Returns the earliest time, not before ``now_ms``, at which ``amount`` is allowed."""
         self._refill(now_ms)
         missing = min(amount, self._burst) - self._level
         return now_ms + max(0.0, missing) / self._rate_per_ms
 
 
 def limiter(rate_per_s: float | None, burst: float | None = None) -> TokenBucket:
-    """``rate_per_s`` None is no limit, ``burst`` None is one second's worth."""
+    """Creates a bucket. A rate of None is unlimited, and the default burst is one second's
+    quota."""
     rate_per_s = math.inf if rate_per_s is None else rate_per_s
     return TokenBucket(rate_per_s, rate_per_s if burst is None else burst)
 

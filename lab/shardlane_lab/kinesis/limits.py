@@ -8,7 +8,7 @@
     calls_per_s = "off"
 
     [delays]
-    base = "measured"          # or "none"; what is said below replaces its values
+    base = "measured"          # or "none"; the keys below override its values
     push_spread_ms = 300
 """
 
@@ -51,9 +51,9 @@ class Caller(Enum):
     API = "api"
     """An SDK client."""
     EVENT_SOURCE_MAPPING = "event-source-mapping"
-    """Lambda's poller: its GetRecords calls count against the shard's rate but are not refused
-    (the best fit to the published measurement), and its pushes arrive without a client's share
-    of the delay."""
+    """Lambda's poller. Its GetRecords calls count against the shard's rate but are never throttled,
+    which fits the published measurement best. Its fan-out events do not have the additional delay
+    of an SDK client."""
 
 
 # --- limits -----------------------------------------------------------------------------------
@@ -78,22 +78,21 @@ CALLS_PER_S: Mapping[str, float] = {
     "SplitShard": 5,
     "UpdateShardCount": 10,
 }
-"""Calls per second and account of each control operation."""
+"""The calls per second that an account can make to each control plane operation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, config=STRICT)
 class Limits:
-    """All of them hold per shard unless the name or the comment says otherwise; None switches one
-    off.
+    """The service quotas. Each applies per shard unless stated otherwise, and None disables it.
 
-    Source, unless a field says otherwise: "Quotas and limits" in the Amazon Kinesis Data Streams
-    Developer Guide and the operation's page in the API Reference.
+    Unless a field names another source, the values come from "Quotas and limits" in the Amazon
+    Kinesis Data Streams Developer Guide and from the operation's page in the API Reference.
     """
 
     get_records_per_s: PositiveFloat | None = 5
-    """GetRecords calls, shared by all readers of the shard (``records.py`` refuses them)."""
+    """GetRecords calls, shared by all readers of the shard."""
     get_records_burst: PositiveFloat = 5
-    """Calls at once after a pause."""
+    """The number of calls that are allowed at once after an idle period."""
     get_records_shape: LimiterShape = LimiterShape.TOKEN_BUCKET
     """The token bucket fits the published measurement best. The windows ignore the burst."""
     read_bytes_per_s: PositiveFloat | None = 2 * MIB
@@ -117,10 +116,10 @@ class Limits:
     """Data and partition keys of one PutRecords request."""
     iterator_life_s: PositiveFloat | None = 300
     token_life_s: PositiveFloat | None = 300
-    """A ``NextToken`` of ListShards or ListStreamConsumers."""
+    """The lifetime of a ``NextToken`` from ListShards or ListStreamConsumers."""
     subscription_life_s: PositiveFloat | None = 300
     resubscribe_s: PositiveFloat | None = 5
-    """A second SubscribeToShard this soon after a successful one is ``ResourceInUseException``."""
+    """For this long after a successful call, SubscribeToShard raises ``ResourceInUseException``."""
     consumers_per_stream: PositiveInt | None = 20
     creating_consumers: PositiveInt | None = 5
     """Consumers of an account in status CREATING at once."""
@@ -128,15 +127,15 @@ class Limits:
     shards_per_account: PositiveInt | None = 20_000
     """Open shards; the default quota of us-east-1."""
     scalings_per_day: PositiveInt | None = 10
-    """UpdateShardCount calls per stream in 24 hours, and at most double or half each time."""
+    """UpdateShardCount calls per stream in 24 hours. Each can at most double or halve the count."""
     tags_per_resource: PositiveInt | None = 50
     memory_bytes: PositiveInt | None = 1024 * MIB
-    """Ours, not the service's: payload bytes held by all streams together."""
+    """The total payload size of all streams. This is a local limit that AWS does not have."""
 
     @classmethod
     def unlimited(cls) -> Limits:
-        """No rate is enforced and no count but that of shards, which bounds the memory; sizes and
-        lives stay."""
+        """Disables the rate and count limits. The shard limit remains because it bounds memory use,
+        and so do sizes and lifetimes."""
         rates = [each.name for each in dataclasses.fields(cls) if each.name.endswith("_per_s")]
         counts = ("consumers_per_stream", "creating_consumers", "creating_streams")
         others = ("scalings_per_day", "tags_per_resource")
@@ -162,28 +161,31 @@ class Limits:
 
 @dataclass(frozen=True, slots=True, kw_only=True, config=STRICT)
 class Delays:
-    """How long the service takes, as distributions that a seeded generator draws from; 0 is "at
-    once"."""
+    """The parameters of the random distributions of the service's delays. Zero means no delay."""
 
     put_base_ms: NonNegativeFloat = 0
-    """From the call to the arrival time-stamp, plus a log-normal share of …"""
+    """The fixed time from a put until its arrival timestamp. A log-normal delay is added, with the
+    median and sigma below."""
     put_median_ms: NonNegativeFloat = 0
     put_sigma: NonNegativeFloat = 0
     visibility_base_ms: NonNegativeFloat = 0
-    """From arrival until GetRecords can see a record, plus an exponential share of …"""
+    """The fixed time from arrival until GetRecords can return a record. An exponential delay is
+    added, with the mean below."""
     visibility_mean_ms: NonNegativeFloat = 0
     get_records_low_ms: NonNegativeFloat = 0
-    """The whole round trip of GetRecords, uniform between the two."""
+    """The round trip of GetRecords is uniformly distributed between the low and high values."""
     get_records_high_ms: NonNegativeFloat = 0
     push_base_ms: NonNegativeFloat = 0
-    """From arrival until enhanced fan-out pushes a record, plus a uniform share up to …"""
+    """The fixed time from arrival until enhanced fan-out pushes a record. A uniform delay of up to
+    ``push_spread_ms`` is added."""
     push_spread_ms: NonNegativeFloat = 0
     push_sigma_ms: NonNegativeFloat = 0
-    """… and normal noise of this deviation."""
+    """The standard deviation of normal noise that is added to the push delay."""
     push_client_ms: NonNegativeFloat = 0
-    """What an SDK client sees on top of that …"""
+    """An additional push delay for SDK clients."""
     push_client_tail_share: NonNegativeFloat = 0
-    """… and for this share of its records an exponential tail of …"""
+    """The fraction of an SDK client's records that have a further exponential delay, with the mean
+    below."""
     push_client_tail_mean_ms: NonNegativeFloat = 0
     status_change_ms: NonNegativeFloat = 0
     """How long a stream or consumer is CREATING, UPDATING or DELETING."""
@@ -205,8 +207,11 @@ class Delays:
 
     @classmethod
     def measured(cls) -> Delays:
-        """Fitted to Round 1 of the published measurement (ap-northeast-1, 5 records/s, one shard),
-        except ``status_change_ms``: a service takes seconds there, which no latency depends on."""
+        """Returns delays that are fitted to Round 1 of the published measurement (ap-northeast-1, 5
+        records per second, one shard).
+
+        ``status_change_ms`` is not fitted. It takes seconds on AWS, but does not affect latency.
+        """
         return cls(
             put_base_ms=66,
             put_median_ms=5.06,
@@ -241,7 +246,7 @@ class Delays:
         return random.uniform(self.get_records_low_ms, self.get_records_high_ms)
 
     def push_ms(self, random: Random, caller: Caller) -> float:
-        """Never negative, whatever the noise."""
+        """Draws a push delay, which is never negative."""
         delay_ms = self.push_base_ms
         if self.push_spread_ms:
             delay_ms += random.uniform(0, self.push_spread_ms)
@@ -258,9 +263,10 @@ class Delays:
 
 
 def from_table(kind: type[T], values: object, **below: type) -> T:
-    """A dataclass from a parsed TOML or JSON file; ``below`` names the types of its tables.
+    """Creates a dataclass from a parsed TOML or JSON file. ``below`` maps its nested tables to
+    their types.
 
-    Raises ``ValueError`` that names the key, what is wrong and what is allowed.
+    Raises ``ValueError`` with the invalid key and its allowed values.
     """
     try:
         return TypeAdapter(kind).validate_json(json.dumps(values, default=str))
@@ -272,7 +278,7 @@ def from_table(kind: type[T], values: object, **below: type) -> T:
 def _problem(error: Mapping[str, Any], kind: Any, below: Mapping[str, Any]) -> str:
     place = [str(part + 1 if isinstance(part, int) else part) for part in error["loc"]]
     where = ".".join(place) + ": " if place else ""
-    if error["type"] == "value_error":  # one of our own: it names what was found
+    if error["type"] == "value_error":  # Our own validators already include the invalid value.
         return f"{where}{error['ctx']['error']}"
     table = below[place[0]] if len(place) > 1 else kind
     known = {each.name: str(each.type) for each in dataclasses.fields(table)}
@@ -292,7 +298,7 @@ class ServiceSettings:
 
 
 def service_settings(values: object) -> ServiceSettings:
-    """What a parsed file says. Raises ``ValueError`` that names what is wrong."""
+    """Creates the settings from a parsed file. Raises ``ValueError`` if they are invalid."""
     if not isinstance(values, Mapping):
         raise ValueError("the settings must be a table with the keys limits and delays")
     given = dict(values)

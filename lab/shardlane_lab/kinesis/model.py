@@ -1,7 +1,8 @@
-"""The local Kinesis as one pure object: a request and the time in, an answer out.
+"""The local Kinesis as a deterministic model, which maps a request and a time to a response.
 
-No clock, no I/O and no chance but a seeded one. The shells around it (``client``, ``server``) wait,
-listen and push. An operation is a function of its name in ``streams``, ``records`` or ``fan_out``.
+The model has no clock and no I/O, and its randomness is seeded. ``client`` and ``server`` do the
+waiting and networking. Each operation is a function of the same name in ``streams``, ``records`` or
+``fan_out``.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ from shardlane_lab.kinesis.shape import checked, service_operations
 from shardlane_lab.metric import Observer
 
 SUBSCRIBE = "SubscribeToShard"
-"""The one operation whose answer is a stream: ``Kinesis.subscribe`` and not ``Kinesis.call``."""
+"""The only streaming operation. It uses ``Kinesis.subscribe`` instead of ``Kinesis.call``."""
 
 _THROTTLED_INSIDE = frozenset({"GetRecords", "PutRecord", "PutRecords"})
-"""They draw their throttling faults where they count their throttles."""
+"""These operations inject throttling faults themselves, so that their metrics count them."""
 
 
 @cache
 def _function(operation: str) -> Callable[[Call], Any] | None:
-    """``get_records`` for GetRecords; None for what the service, or this one, does not have."""
+    """Returns an operation's function, such as ``get_records``, or None if it is not supported."""
     if operation not in service_operations():
         return None
     found = (getattr(group, xform_name(operation), None) for group in (records, streams, fan_out))
@@ -42,7 +43,7 @@ def _function(operation: str) -> Callable[[Call], Any] | None:
 
 
 def local_operations() -> frozenset[str]:
-    """What this Kinesis answers; the rest of ``service_operations`` it refuses as unknown."""
+    """Returns the supported operations. Any other operation is rejected as unknown."""
     return frozenset(name for name in service_operations() if _function(name) is not None)
 
 
@@ -90,7 +91,7 @@ class Kinesis:
 
     @property
     def faults(self) -> FaultPlan:
-        """What goes wrong by request; set another plan at any time."""
+        """The faults to inject. You can replace the plan at any time."""
         return self.account.faults
 
     @faults.setter
@@ -105,10 +106,10 @@ class Kinesis:
         caller: Caller = Caller.API,
         took_ms: float = 0.0,
     ) -> dict[str, Any]:
-        """Request and answer as boto3 shows them, but time-stamps are seconds since the epoch.
+        """Performs an operation. Requests and responses have boto3's format, except that timestamps
+        are epoch seconds.
 
-        ``took_ms`` is what the caller waits in all, for the latency metrics. Raises
-        ``ServiceError``.
+        ``took_ms`` is the caller's total wait, for the latency metrics. Raises ``ServiceError``.
         """
         answer = self.answer(operation, request, now_ms, caller, took_ms)
         return shown(answer) if operation == "GetRecords" else answer
@@ -121,8 +122,8 @@ class Kinesis:
         caller: Caller = Caller.API,
         took_ms: float = 0.0,
     ) -> dict[str, Any]:
-        """As ``call``, but the request may be JSON text, and the records of GetRecords stay
-        ``StoredRecord``s."""
+        """Like ``call``, but it also accepts a JSON request, and GetRecords returns
+        ``StoredRecord`` objects."""
         function = None if operation == SUBSCRIBE else _function(operation)
         if function is None:
             raise errors.unknown_operation(f"The local Kinesis does not support {operation!r}.")
@@ -140,12 +141,11 @@ class Kinesis:
         self._maybe_fail(SUBSCRIBE, values)
         return fan_out.subscribe_to_shard(Call(self.account, SUBSCRIBE, values, now_ms, caller))
 
-    # --- for shells -------------------------------------------------------------------------
+    # --- for the client and the server ------------------------------------------------------
 
     def timing(self, operation: str, request: object) -> tuple[float, float]:
-        """How many milliseconds to wait before a call is carried out, and after it, as the
-        configured delays and faults say. ``request`` may be anything: it is looked at for its
-        stream and shard only."""
+        """Returns the milliseconds to wait before and after a call, including injected latency.
+        ``request`` is used only to match fault rules, and does not have to be valid."""
         delays, before_ms, after_ms = self.account.delays, 0.0, 0.0
         if operation in ("PutRecord", "PutRecords"):
             before_ms = delays.put_ms(self._put_random)
@@ -158,7 +158,7 @@ class Kinesis:
         return before_ms, after_ms
 
     def loses_answer(self, operation: str, request: object) -> bool:
-        """Whether the connection is to break now that the call is carried out."""
+        """Whether a fault breaks the connection after the call has taken effect."""
         if not self.faults:
             return False
         site = self.account.site(operation, request)
@@ -182,5 +182,5 @@ class Kinesis:
 
 
 def shown(answer: Mapping[str, Any]) -> dict[str, Any]:
-    """With its records as boto3 shows them."""
+    """Converts the records of a response to boto3's format."""
     return {**answer, "Records": [record.as_dict() for record in answer["Records"]]}

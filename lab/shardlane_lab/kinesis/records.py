@@ -1,7 +1,7 @@
 """PutRecord, PutRecords, GetShardIterator and GetRecords.
 
-Per shard 1 MiB and 1,000 records a second are written, 2 MiB and 5 calls a second are read by all
-readers together. Entries of PutRecords fail one by one.
+Each second, a shard accepts 1 MiB or 1,000 records, and its readers share 2 MiB and 5 calls. The
+entries of a PutRecords call fail individually.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ def put_records(call: Call) -> dict[str, Any]:
 
 
 _Entry = tuple[Shard, str | None, bytes | str, int]
-"""A record to write, checked: its shard, partition key, data and size in bytes."""
+"""A validated record to write: its shard, partition key, data and size in bytes."""
 
 
 def _entry(stream: Stream, values: Mapping[str, Any], number: int = 0) -> _Entry:
-    """``number`` is its place in a batch, from 1 on."""
+    """Validates a record. ``number`` is its position in a batch, starting at 1."""
     key, data = values.get("PartitionKey"), values["Data"]
     size_bytes = payload_bytes(key, data)
     most_bytes = stream.settings.max_record_kib * 1024
@@ -105,7 +105,7 @@ def _broken(number: int, member: str, value: str, constraint: str) -> ServiceErr
 
 
 def _entries(call: Call, stream: Stream) -> list[_Entry]:
-    """All of a batch; one that is wrong refuses the whole."""
+    """Validates all records of a batch. One invalid record fails the whole request."""
     entries = [
         _entry(stream, values, number) for number, values in enumerate(call.request["Records"], 1)
     ]
@@ -118,8 +118,8 @@ def _entries(call: Call, stream: Stream) -> list[_Entry]:
 
 
 def _check_ordering(call: Call, stream: Stream, shard: Shard) -> None:
-    """``SequenceNumberForOrdering`` must be a number that was given out: what is written now must
-    come after it."""
+    """Rejects a ``SequenceNumberForOrdering`` above the shard's latest sequence number, because the
+    new record must come after it."""
     floor = call.request.get("SequenceNumberForOrdering")
     if floor is not None and int(floor) > int(shard.numbers.at(shard.numbers.counter)):
         raise errors.invalid_argument(
@@ -169,10 +169,10 @@ def get_shard_iterator(call: Call) -> dict[str, Any]:
 
 
 def start_index(call: Call, stream: Stream, shard: Shard, position: Mapping[str, Any]) -> int:
-    """The index in ``shard`` at which a ``StartingPosition`` starts reading.
+    """Returns the index in ``shard`` at which a ``StartingPosition`` starts reading.
 
-    Raises ``InvalidArgumentException`` if a value is missing, in the future, of another shard, or
-    does not go with the type.
+    Raises ``InvalidArgumentException`` if a value is missing, is in the future, belongs to another
+    shard, or does not match the type.
     """
     kind, number, at_s = (position.get(name) for name in ("Type", "SequenceNumber", "Timestamp"))
     shard.trim(stream.horizon_ms(call.now_ms))
@@ -220,7 +220,7 @@ def _iterator(call: Call, stream: Stream, shard: Shard, index: int) -> str:
 
 
 def get_records(call: Call) -> dict[str, Any]:
-    """``Records`` holds ``StoredRecord``s: the model's callers turn them into what they need."""
+    """Returns ``Records`` as ``StoredRecord`` objects, which each caller converts to its format."""
     limits, now_ms = call.account.limits, call.now_ms
     iterator = shard_iterator(call.request["ShardIterator"])
     stream, shard = _place(call, iterator)
@@ -278,7 +278,7 @@ def _check_age(call: Call, site: Site, iterator: ShardIterator) -> None:
 
 
 def _admit(call: Call, site: Site, stream: Stream, shard: Shard) -> None:
-    """Lambda's poller is counted, never refused."""
+    """Applies the read limits. Lambda's poller counts toward them but is not throttled by them."""
     if call.account.faults.draw_one(FaultKind.THROTTLE, site) is not None:
         raise _rate_exceeded(call, stream, shard, "Read")
     if call.caller is Caller.API and not shard.allows_read(call.now_ms):
@@ -288,20 +288,20 @@ def _admit(call: Call, site: Site, stream: Stream, shard: Shard) -> None:
 
 
 def bytes_of(records: Sequence[StoredRecord]) -> int:
-    """Of consecutive ones."""
+    """Returns the total size of consecutive records."""
     if not records:
         return 0
     return records[-1].end_bytes - records[0].end_bytes + records[0].size_bytes
 
 
 def _repeated(call: Call, site: Site, count: int) -> int:
-    """How many of the records just read will come again: a fault by request."""
+    """Returns how many of the records just read are repeated because of a duplicate fault."""
     fault = call.account.faults.draw_one(FaultKind.DUPLICATE, site) if count else None
     return 0 if fault is None else min(fault.records, count)
 
 
 def _behind_ms(shard: Shard, index: int, now_ms: float) -> int:
-    """The age of the next record that could be read, 0 at the tip."""
+    """Returns the age of the next readable record, or 0 if there is none."""
     if index >= shard.end_index or shard.record(index).visible_ms > now_ms:
         return 0
     return max(0, int(now_ms - shard.record(index).written_ms))

@@ -1,4 +1,4 @@
-"""The model behind a port of this machine, for clients that know only AWS."""
+"""Serves the model on a local port, with the wire protocol that the AWS SDKs use."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ from shardlane_lab.kinesis.model import SUBSCRIBE, Kinesis
 from shardlane_lab.kinesis.shard import StoredRecord
 
 FRAME_GAP_MS = 5.0
-"""The least time between two frames of a subscription: a client in use (lifion-kinesis) loses
-frames that arrive together."""
+"""The minimum time between two frames of a subscription. lifion-kinesis loses frames that arrive
+together."""
 FAULTS_PATH = "/_shardlane/faults"
 HEALTH_PATH = "/_shardlane/health"
 
@@ -52,17 +52,17 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """How bodies are written and read: JSON 1.1, or the CBOR 1.1 of the Java SDKs."""
+    """The encoding of request and response bodies: JSON 1.1, or CBOR 1.1 for the Java SDKs."""
 
     content_type: str
     encode: Callable[[Mapping[str, Any]], bytes]
-    """An answer, whose ``Records`` may be ``StoredRecord``s."""
+    """Encodes a response, whose ``Records`` can be ``StoredRecord`` objects."""
     decode: Callable[[bytes], object]
-    """What the model takes. Raises ``SerializationException``."""
+    """Decodes a request for the model. Raises ``SerializationException``."""
 
 
 def _json(answer: Mapping[str, Any]) -> bytes:
-    """In one copy if it has records: an answer may have ten megabytes."""
+    """Encodes a response, copying its records only once because they can total 10 MB."""
     records = answer.get("Records")
     if not records or not isinstance(records[0], StoredRecord):
         return orjson.dumps(answer)
@@ -78,7 +78,8 @@ def _cbor(answer: Mapping[str, Any]) -> bytes:
 
 
 def _tagged(value: Any) -> Any:
-    """With time-stamps as tag 1 in whole milliseconds, against RFC 8949."""
+    """Encodes timestamps as CBOR tag 1 in whole milliseconds, although RFC 8949 specifies
+    seconds."""
     if isinstance(value, StoredRecord):
         value = value.as_dict()
     if isinstance(value, Mapping):
@@ -112,8 +113,11 @@ CBOR = Codec("application/x-amz-cbor-1.1", _cbor, _from_cbor)
 
 
 def _frame(message_type: str, kind: str, answer: Mapping[str, Any], codec: Codec) -> bytes:
-    """One frame of an event stream: total length, headers' length, CRC-32 of those 8 bytes,
-    headers, payload, CRC-32 of all before it ("Amazon event stream specification", Smithy)."""
+    """Encodes one frame, as defined in Smithy's "Amazon event stream specification".
+
+    A frame contains its total length, the length of its headers, a CRC-32 of those 8 bytes, the
+    headers, the payload, and a CRC-32 of everything before it.
+    """
     headers = _frame_headers(message_type, kind, codec.content_type)
     payload = codec.encode(answer)
     prelude = pack(">II", 16 + len(headers) + len(payload), len(headers))
@@ -123,7 +127,8 @@ def _frame(message_type: str, kind: str, answer: Mapping[str, Any], codec: Codec
 
 @cache
 def _frame_headers(message_type: str, kind: str, content_type: str) -> bytes:
-    """Each: length of the name, name, type 7 (string), length of the value in 2 bytes, value."""
+    """Encodes each header as the name's length, the name, type 7 (string), the value's length in 2
+    bytes, and the value."""
     named = {
         ":message-type": message_type,
         f":{message_type}-type": kind,
@@ -136,10 +141,10 @@ def _frame_headers(message_type: str, kind: str, content_type: str) -> bytes:
 
 
 class _Push:
-    """A subscription on the wire: one frame for an event, until one of the two sides ends it.
+    """Sends a subscription's events as frames until either side ends it.
 
-    It takes a step when something is due or has changed. No task of its own: 200 subscriptions may
-    send 20,000 frames a second.
+    It runs from callbacks instead of a task, because 200 subscriptions can send 20,000 frames per
+    second.
     """
 
     def __init__(self, server: KinesisServer, subscription: Subscription, codec: Codec) -> None:
@@ -175,7 +180,7 @@ class _Push:
             return
         try:
             wait_s = self._send_due()
-        except Exception:  # a bug of ours: the client sees a broken connection
+        except Exception:  # After an internal error, the client sees a broken connection.
             _log.exception("a subscription failed")
             self._subscription.close()
             self._reply.cut(reset=True)
@@ -183,7 +188,7 @@ class _Push:
         self._wait(wait_s)
 
     def _wait(self, wait_s: float) -> None:
-        """An earlier timer may stand: its step finds nothing and waits on."""
+        """Schedules the next step. An earlier timer is kept, because its step schedules another."""
         if wait_s == float("inf"):
             return
         at_s = self._loop.time() + wait_s
@@ -194,7 +199,7 @@ class _Push:
         self._timer = self._loop.call_at(at_s, self.wake)
 
     def _send_due(self) -> float:
-        """Sends what may be sent now; returns the seconds until there may be more."""
+        """Sends the event that is due, if any, and returns the seconds until the next attempt."""
         gap_s = self._next_frame_s - self._loop.time()
         if gap_s > 0:
             return gap_s
@@ -226,9 +231,9 @@ class _Push:
         self._reply.finish()
 
     def _break(self, frame: bytes, fault: Fault) -> None:
-        """Sends the event as the fault leaves it, and ends the subscription for the model."""
+        """Sends a frame with the fault applied, which also ends the delivery of events."""
         if fault.kind is FaultKind.SILENCE:
-            self._silent = True  # even the end after five minutes stays away
+            self._silent = True  # Not even the expiry after five minutes is sent.
         elif fault.kind is FaultKind.EXCEPTION_FRAME:
             self._subscription.fail(fault.exception())
         elif fault.kind is FaultKind.CORRUPT_CRC:
@@ -263,9 +268,9 @@ class KinesisServer:
         self._http = HttpServer(self._handle, tls)
 
     async def start(self, port: int = 0) -> int:
-        """Listens on 127.0.0.1 (0: any free port) and returns the port.
+        """Listens on 127.0.0.1 and returns the port. Port 0 selects a free port.
 
-        Raises ``LabError`` that names the port if it cannot be had.
+        Raises ``LabError`` if the port is unavailable.
         """
         return await self._http.start(port)
 
@@ -274,7 +279,7 @@ class KinesisServer:
         await self._http.stop()
 
     def _handle(self, request: Request, reply: Reply) -> None:
-        """Answers now, or starts a task that will."""
+        """Responds immediately, or starts a task if the call has a delay."""
         if request.path.startswith("/_shardlane/"):
             _administer(self._model, request, reply)
             return
@@ -307,7 +312,7 @@ class KinesisServer:
     def _carried_out(
         self, operation: str, values: object, codec: Codec, took_ms: float
     ) -> bytes | ServiceError | Subscription | None:
-        """The answer's body; None if the connection is to break now."""
+        """Performs the call. Returns None if a fault breaks the connection before the response."""
         now_ms = self.wall_ms()
         try:
             if operation == SUBSCRIBE:
@@ -318,7 +323,7 @@ class KinesisServer:
             return codec.encode(answer) if answer else b""
         except ServiceError as error:
             return error
-        except Exception:  # a bug of ours must look like a service's failure, not like a hang
+        except Exception:  # An internal error must produce an error response, not a hang.
             _log.exception("%s failed", operation)
             return internal_failure("The local Kinesis failed: see its log.")
 
@@ -342,7 +347,7 @@ class KinesisServer:
         reply.send(error.status, self._headers() | headers, body)
 
     def _headers(self) -> dict[str, str]:
-        """What each answer of the service has; clients correct their clocks by the date."""
+        """Returns the headers of every response. Clients correct their clock skew from ``date``."""
         request_id = str(uuid4())
         return {
             "x-amzn-requestid": request_id,
@@ -352,7 +357,8 @@ class KinesisServer:
 
 
 def _operation(request: Request) -> str:
-    """Raises ``UnknownOperationException`` if the request is not one to Kinesis."""
+    """Returns the operation's name. Raises ``UnknownOperationException`` if this is not a Kinesis
+    request."""
     target = request.headers.get("x-amz-target", "")
     if request.method != "POST" or not target.startswith(_TARGET_PREFIX):
         raise unknown_operation(
@@ -363,7 +369,8 @@ def _operation(request: Request) -> str:
 
 
 def _administer(model: Kinesis, request: Request, reply: Reply) -> None:
-    """Of the faults, GET shows the plan, PUT replaces it (JSON, as in a file), DELETE clears it."""
+    """Serves the health check and the fault plan. GET returns the plan, PUT replaces it with JSON
+    in the file format, and DELETE clears it."""
     status, said = 200, {"status": "ok"}
     if request.path == FAULTS_PATH:
         try:
@@ -375,7 +382,7 @@ def _administer(model: Kinesis, request: Request, reply: Reply) -> None:
             if request.method not in ("GET", "PUT", "DELETE"):
                 said = {"message": "GET shows the faults, PUT replaces, DELETE clears them."}
                 status = 405
-        except ValueError as error:  # JSONDecodeError is one
+        except ValueError as error:  # This includes JSONDecodeError.
             status, said = 400, {"message": str(error)}
     elif request.path != HEALTH_PATH:
         status, said = 404, {"message": f"The path must be {HEALTH_PATH} or {FAULTS_PATH}."}
@@ -389,11 +396,12 @@ def system_wall_ms() -> float:
 
 
 def made_tls(certificate: Path) -> ssl.SSLContext:
-    """For ``tls`` of ``serve``: makes a certificate, for this machine only and held by no one else,
-    and writes it (not its key) to ``certificate`` for the clients to trust, e.g. as
-    ``AWS_CA_BUNDLE``.
+    """Creates a self-signed certificate for localhost, and returns the ``tls`` context for
+    ``serve``.
 
-    Raises ``OSError`` if the file cannot be written, or where there is no ``openssl``.
+    The certificate, without its key, is written to ``certificate`` for clients to trust, for
+    example through ``AWS_CA_BUNDLE``. Raises ``OSError`` if the file cannot be written or
+    ``openssl`` is not installed.
     """
     certificate.touch()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -409,7 +417,7 @@ def made_tls(certificate: Path) -> ssl.SSLContext:
 
 
 def stop_signal() -> asyncio.Event:
-    """Set by SIGINT or SIGTERM, from now on and for as long as the loop runs."""
+    """Returns an event that SIGINT or SIGTERM sets for as long as the loop runs."""
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
@@ -423,12 +431,12 @@ async def serve(
     tls: ssl.SSLContext | None = None,
     ready: Callable[[int], None] | None = None,
 ) -> None:
-    """Serves on 127.0.0.1 until SIGINT, SIGTERM or cancellation; ``ready`` is told the port.
+    """Serves on 127.0.0.1 until SIGINT, SIGTERM or cancellation. ``ready`` receives the port.
 
-    Raises ``LabError`` that names the port if it cannot be had.
+    Raises ``LabError`` if the port is unavailable.
     """
-    # Records live long and hold no cycles: collecting after every few hundred of them costs a
-    # third of the write rate.
+    # Records are long-lived and have no reference cycles. Running the garbage collector every few
+    # hundred records would reduce the write rate by a third.
     gc.set_threshold(100_000, 50, 100)
     server = KinesisServer(model, system_wall_ms, tls=tls)
     stopped = stop_signal()

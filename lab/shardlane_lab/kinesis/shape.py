@@ -1,7 +1,7 @@
-"""Checks of a request, compiled for pydantic from the service model that botocore ships.
+"""Validates requests with pydantic schemas that are built from botocore's service model.
 
-The model names every operation's members, types, lengths, patterns and enumerations; the service
-checks them before anything else, so each operation here receives values that are what they say.
+The service model defines each operation's members, types, lengths, patterns and enumerations. As on
+AWS, these are checked first, so the operations receive only valid values.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from pydantic_core import CoreSchema, SchemaValidator, ValidationError, core_sch
 from shardlane_lab.kinesis.errors import serialization, validation
 
 _SHOWN_CHARACTERS = 256
-"""How much of a bad value an error message repeats."""
+"""The maximum length of an invalid value in an error message."""
 _BASE64 = "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$"
-"""No bits may be left over at the end."""
+"""Matches canonical base64, in which the unused bits of the last character are zero."""
 _BOUNDS = frozenset(
     {
         "greater_than_equal",
@@ -49,7 +49,7 @@ def _input(operation: str) -> str:
     return str(_service()["operations"][operation]["input"]["shape"])
 
 
-# --- a shape as pydantic checks it --------------------------------------------------------------
+# --- pydantic schemas for shapes ----------------------------------------------------------------
 
 
 def _structure(shape: Mapping[str, Any], json: bool) -> CoreSchema:
@@ -113,11 +113,11 @@ def _validator(operation: str, json: bool) -> SchemaValidator:
 
 
 def checked(operation: str, request: object) -> dict[str, Any]:
-    """The request as the operation may use it: known members only, time-stamps as seconds.
+    """Returns the validated request, with only known members and with timestamps in seconds.
 
-    ``request`` is JSON text, whose blobs stay base64 text, or a mapping, whose blobs are bytes.
-    Raises ``ServiceError``: ``SerializationException`` for a wrong type, or one
-    ``ValidationException`` in the service's words for all values that are out of bounds.
+    ``request`` is either JSON text, whose blobs remain base64, or a mapping, whose blobs are bytes.
+    Raises ``ServiceError``: a ``SerializationException`` for a wrong type, or one
+    ``ValidationException`` in the service's wording for all constraint violations.
     """
     json = isinstance(request, bytes)
     validator = _validator(operation, json)
@@ -134,11 +134,11 @@ def checked(operation: str, request: object) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-# --- what is wrong, in the service's words ------------------------------------------------------
+# --- error messages in the service's wording ----------------------------------------------------
 
 
 def _problems(operation: str, error: Any) -> Iterator[str]:
-    """Raises ``SerializationException`` if the type is wrong."""
+    """Yields a message for each violation. Raises ``SerializationException`` for a wrong type."""
     path, shape = _located(operation, error["loc"])
     value, where = error["input"], f"at '{path}' failed to satisfy constraint: Member must"
     if error["type"] == "missing" or value is None:
@@ -156,7 +156,7 @@ def _problems(operation: str, error: Any) -> Iterator[str]:
 
 
 def _located(operation: str, place: Sequence[str | int]) -> tuple[str, Mapping[str, Any]]:
-    """A path as in ``records.2.member.partitionKey``, and the shape that is there."""
+    """Returns an error's path, such as ``records.2.member.partitionKey``, and the shape there."""
     shapes, path = _service()["shapes"], []
     shape = shapes[_input(operation)]
     for part in place:
@@ -170,7 +170,7 @@ def _located(operation: str, place: Sequence[str | int]) -> tuple[str, Mapping[s
 
 
 def _broken(shape: Mapping[str, Any], value: Any) -> Iterator[str]:
-    """All constraints that a value breaks: pydantic names the first one only."""
+    """Yields every constraint that the value violates, because pydantic reports only the first."""
     measure, size = ("value", value) if isinstance(value, int) else ("length", len(value))
     if size < shape.get("min", size):
         yield f"have {measure} greater than or equal to {shape['min']}"

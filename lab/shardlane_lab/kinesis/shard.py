@@ -23,18 +23,18 @@ from shardlane_lab.kinesis.limits import Limits
 # --- hash keys --------------------------------------------------------------------------------
 
 SPACE = 1 << 128
-"""How many hash keys there are; the largest one is one less."""
+"""The number of hash keys, which start at 0."""
 
 
 def hash_key(partition_key: str) -> int:
-    """MD5 as a number of 128 bits (PutRecord, API Reference)."""
+    """Returns the key's MD5 digest as a 128-bit integer (PutRecord, API Reference)."""
     digest = md5(partition_key.encode(), usedforsecurity=False).digest()
     return int.from_bytes(digest, "big")
 
 
 @dataclass(frozen=True, slots=True)
 class HashKeyRange:
-    """From ``start`` to ``end``, both inside."""
+    """The hash keys from ``start`` to ``end``, inclusive."""
 
     start: int
     end: int
@@ -44,7 +44,7 @@ class HashKeyRange:
 
 
 def even_ranges(count: int) -> list[HashKeyRange]:
-    """The whole space in ``count`` parts that differ by one key at most."""
+    """Divides the hash keys into ``count`` ranges whose sizes differ by at most one."""
     bounds = [SPACE * part // count for part in range(count + 1)]
     return [HashKeyRange(low, high - 1) for low, high in pairwise(bounds)]
 
@@ -56,11 +56,11 @@ _LARGEST = 10**32 - 1
 
 
 class SequenceNumbers:
-    """Decimal strings of 56 digits that grow within a shard, never one by one.
+    """Generates a shard's sequence numbers, which have 56 digits and increase with gaps.
 
-    They read as ``49``, 16 digits of the shard's birth in milliseconds, 32 digits of a counter and
-    6 digits of the shard. A child is born after its parents, so its numbers are larger than theirs,
-    as the service's are.
+    A number consists of ``49``, the shard's creation time in milliseconds (16 digits), a counter
+    (32 digits) and the shard's number (6 digits). A child is created after its parents, so its
+    numbers are larger than theirs, as on AWS.
     """
 
     def __init__(self, born_ms: int, shard: int, random: Random) -> None:
@@ -68,14 +68,14 @@ class SequenceNumbers:
         self._suffix = f"{shard:06d}"
         self._draw = random.getrandbits
         self.counter = 0
-        """Of the last number given out."""
+        """The counter of the most recently issued number."""
 
     def at(self, counter: int) -> str:
         return self._prefix + str(counter).zfill(32) + self._suffix
 
     def following(self) -> str:
-        """A number for the next record. At least one number before it stays free, for a position
-        between two records."""
+        """Issues the next record's number. It skips at least one number, which can then represent
+        the position between two records."""
         self.counter += 2 + self._draw(6)
         return self.at(self.counter)
 
@@ -84,7 +84,7 @@ class SequenceNumbers:
         return self.at(_LARGEST)
 
     def counter_of(self, number: str) -> int | None:
-        """Where ``number`` stands in this shard, or None if it is not of this shard."""
+        """Returns the counter in ``number``, or None if the number belongs to another shard."""
         match = _NUMBER.fullmatch(number)
         if match is None or not number.startswith(self._prefix) or match[3] != self._suffix:
             return None
@@ -95,7 +95,8 @@ class SequenceNumbers:
 
 
 def payload_bytes(partition_key: str | None, data: bytes | str) -> int:
-    """What limits and metrics count: data (text is base64) and partition key."""
+    """Returns the size that limits and metrics count: the data plus the partition key. Data of type
+    ``str`` is base64."""
     size_bytes = len(data)
     if isinstance(data, str):
         size_bytes = size_bytes // 4 * 3 - data.count("=", -2)
@@ -105,7 +106,7 @@ def payload_bytes(partition_key: str | None, data: bytes | str) -> int:
 
 
 class StoredRecord:
-    """A plain class with slots: there are millions."""
+    """A record in a shard. It uses slots because a stream can hold millions of records."""
 
     __slots__ = (
         "_data",
@@ -132,19 +133,19 @@ class StoredRecord:
     ) -> None:
         self.sequence_number = sequence_number
         self.partition_key = partition_key
-        """None on a stream that distributes its records itself."""
+        """None if the stream has the distribution strategy AUTO and the producer gave no key."""
         self._data = data
-        """As it came: bytes, or base64 text."""
+        """The data as it was received: bytes or base64 text."""
         self.size_bytes = size_bytes
         self.arrival_ms = arrival_ms
-        """The ``ApproximateArrivalTimestamp``: whole milliseconds, and with a skewed clock it may
-        differ from ``written_ms`` and go backwards."""
+        """The ``ApproximateArrivalTimestamp`` in whole milliseconds. With clock skew, it can differ
+        from ``written_ms`` and can decrease."""
         self.written_ms = written_ms
         self.visible_ms = visible_ms
-        """From when on GetRecords sees it."""
+        """When GetRecords can first return the record."""
         self.end_bytes = end_bytes
-        """Payload bytes of the shard up to and with this record, so that a read can be cut to size
-        by searching instead of adding up."""
+        """The shard's cumulative payload size, including this record. It lets a read apply its size
+        limit with a binary search."""
         self._json: bytes | None = None
 
     @property
@@ -152,7 +153,7 @@ class StoredRecord:
         return self._data if isinstance(self._data, bytes) else a2b_base64(self._data)
 
     def as_dict(self) -> dict[str, Any]:
-        """As boto3 shows it, but the time-stamp in seconds."""
+        """Returns the record in boto3's format, but with the timestamp in seconds."""
         shown: dict[str, Any] = {
             "SequenceNumber": self.sequence_number,
             "ApproximateArrivalTimestamp": self.arrival_ms / 1000.0,
@@ -163,7 +164,7 @@ class StoredRecord:
         return shown
 
     def as_json(self) -> bytes:
-        """Written once and kept: every reader of the shard gets the same bytes."""
+        """Returns the record as JSON, which is cached for the shard's other readers."""
         if self._json is None:
             key, data = self.partition_key, self._data
             self._json = (
@@ -187,11 +188,11 @@ _END_BYTES = attrgetter("end_bytes")
 _SEQUENCE = attrgetter("sequence_number")
 
 _COMPACT_FROM = 4096
-"""Trimmed records are dropped from the list in bulk, once they are this many and its half."""
+"""Trimmed records are deleted in bulk, once they exceed this number and half of the list."""
 
 
 class Shard:
-    """Positions are counts: *index* n means "n records were written before"."""
+    """A shard. A position in it is an index: the number of records that were written before."""
 
     def __init__(
         self,
@@ -211,7 +212,7 @@ class Shard:
         self.children: list[Shard] = []
         self.numbers = SequenceNumbers(born_ms, number, random)
         self.watchers: set[Callable[[], None]] = set()
-        """Told when something was written or the shard closed."""
+        """Callbacks that run when a record is written or the shard closes."""
         self.read_calls = limits.get_records_limiter()
         self.read_bytes = limiter(limits.read_bytes_per_s)
         self.write_bytes = limiter(limits.write_bytes_per_s)
@@ -222,7 +223,7 @@ class Shard:
         self._base = 0
         """Index of ``_records[0]``."""
         self.first_index = 0
-        """Of the oldest record that retention left."""
+        """The index of the oldest record that has not expired."""
         self._written_bytes = 0
         self._trimmed_bytes = 0
         self._arrivals_in_order = True
@@ -250,7 +251,7 @@ class Shard:
     # --- rates ------------------------------------------------------------------------------
 
     def takes_write(self, now_ms: float, size_bytes: int) -> bool:
-        """Whether a record may be written; if so, it is charged."""
+        """Returns whether the write limits allow a record, and if so, charges it to them."""
         if not self.write_records.allows(now_ms, 1):
             return False
         if not self.write_bytes.allows(now_ms, size_bytes):
@@ -267,8 +268,8 @@ class Shard:
         )
 
     def charge_read(self, now_ms: float, size_bytes: int, rate: float | None) -> None:
-        """After an answer larger than a second's worth, reads are refused until its bytes are paid
-        for: five seconds after 10 MiB (GetRecords, API Reference)."""
+        """Charges a read. After a response above one second's quota, reads are throttled until the
+        quota covers it: five seconds for 10 MiB (GetRecords, API Reference)."""
         self.read_bytes.charge(now_ms, size_bytes)
         if rate is not None and size_bytes > rate:
             until_ms = now_ms + size_bytes / rate * 1000
@@ -285,7 +286,7 @@ class Shard:
         skew_ms: float,
         visibility_ms: float,
     ) -> StoredRecord:
-        """Writes a record; written times never go back, whatever the caller's clock does."""
+        """Appends a record. ``written_ms`` never decreases, even if the caller's clock does."""
         last = self._records[-1] if self._records else None
         if last is not None and last.written_ms > now_ms:
             now_ms = last.written_ms
@@ -311,7 +312,7 @@ class Shard:
         return record
 
     def trim(self, horizon_ms: float) -> None:
-        """Forgets what was written before ``horizon_ms``."""
+        """Removes the records that were written before ``horizon_ms``."""
         first = self.first_index
         if first == self.end_index or self.record(first).written_ms >= horizon_ms:
             return
@@ -328,8 +329,8 @@ class Shard:
     def visible(
         self, index: int, now_ms: float, count: int, byte_cap: int
     ) -> Sequence[StoredRecord]:
-        """What a poll at ``now_ms`` sees from ``index`` on: at most ``count`` records and
-        ``byte_cap`` bytes, but at least one if there is one."""
+        """Returns the records that a poll at ``now_ms`` reads, starting at ``index``. ``count`` and
+        ``byte_cap`` limit the result, but the first record is returned whatever its size."""
         start = max(index, self.first_index) - self._base
         stop = min(start + count, len(self._records))
         if stop > start and self._records[stop - 1].visible_ms > now_ms:
@@ -343,7 +344,7 @@ class Shard:
         return self._records[start:stop]
 
     def index_at_time(self, at_ms: float) -> int:
-        """Of the first record that arrived at ``at_ms`` or later."""
+        """Returns the index of the first record that arrived at ``at_ms`` or later."""
         start = self.first_index - self._base
         if self._arrivals_in_order:
             return self._base + bisect_left(self._records, at_ms, lo=start, key=_ARRIVAL)
@@ -353,19 +354,19 @@ class Shard:
         return self.end_index
 
     def index_of(self, sequence_number: str, after: bool) -> int | None:
-        """The position at (or after) a number; a trimmed one is the oldest record. None if the
-        number is not of this shard or was not given out yet."""
+        """Returns the index at or after a sequence number, or that of the oldest record if the
+        number has expired. Returns None if this shard has not issued the number."""
         counter = self.numbers.counter_of(sequence_number)
         if counter is None:
             return None
         if counter > self.numbers.counter + 1 and (self.open or counter != _LARGEST):
-            return None  # one past the last record is a subscription's idle position
+            return None  # counter + 1 is valid, because it is the position of an idle subscription.
         search = bisect_right if after else bisect_left
         start = self.first_index - self._base
         return self._base + search(self._records, sequence_number, lo=start, key=_SEQUENCE)
 
     def position_number(self, index: int) -> str:
-        """A number between the record before ``index`` and the one at it."""
+        """Returns a sequence number between the records at ``index - 1`` and ``index``."""
         if index > self._base:
             return self.numbers.at(self._counter_at(index - 1) + 1)
         if index == self.end_index:
@@ -374,10 +375,10 @@ class Shard:
 
     def _counter_at(self, index: int) -> int:
         counter = self.numbers.counter_of(self.record(index).sequence_number)
-        assert counter is not None  # its own record
+        assert counter is not None  # The record belongs to this shard.
         return counter
 
-    # --- as the service shows it ------------------------------------------------------------
+    # --- API responses ----------------------------------------------------------------------
 
     def as_dict(self) -> dict[str, Any]:
         numbers = {"StartingSequenceNumber": self.numbers.at(0)}
@@ -389,7 +390,7 @@ class Shard:
         return shown | {"HashKeyRange": self.keys.as_dict(), "SequenceNumberRange": numbers}
 
     def child_shards(self) -> list[dict[str, Any]]:
-        """In the last answer of a closed shard."""
+        """Returns the ``ChildShards`` field for the last response from a closed shard."""
         return [
             {
                 "ShardId": child.shard_id,

@@ -1,4 +1,4 @@
-"""Operations on streams: create, describe, list, tag, set, reshard, delete."""
+"""Operations that create, describe, list, tag, configure, reshard and delete streams."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shardlane_lab.kinesis.shard import Shard
 _MS_PER_DAY = 86_400_000.0
 _RETENTION_H = (24, 8760)
 _DEFAULT_SHARDS = 4
-"""Of a stream that is created without ``ShardCount``, provisioned or on demand."""
+"""The shard count of a provisioned or on-demand stream that is created without ``ShardCount``."""
 _TAG = re.compile(r"[\w\s./=+\-%@]*")
 _SHARD_METRICS = (
     "IncomingBytes",
@@ -175,7 +175,7 @@ def describe_limits(call: Call) -> dict[str, Any]:
 # --- ListShards -------------------------------------------------------------------------------
 
 _WITH_TOKEN = ("StreamName", "StreamCreationTimestamp", "ExclusiveStartShardId", "ShardFilter")
-"""What must not come together with a ``NextToken``. A ``StreamARN`` may."""
+"""The parameters that cannot be combined with ``NextToken``. ``StreamARN`` is allowed."""
 
 
 def list_shards(call: Call) -> dict[str, Any]:
@@ -212,7 +212,7 @@ def _next_shards(call: Call) -> tuple[Stream, dict[str, Any], str]:
 
 
 def _shard_options(request: dict[str, Any]) -> dict[str, Any]:
-    """The ``ShardFilter``, checked: the same on every page."""
+    """Returns the validated ``ShardFilter``, which applies to every page."""
     options: dict[str, Any] = request.get("ShardFilter", {"Type": "FROM_TRIM_HORIZON"})
     kind = options["Type"]
     for member, kinds in (
@@ -247,7 +247,7 @@ def _filtered(
 
 
 def _updating(call: Call, stream: Stream) -> dict[str, Any]:
-    """The stream is UPDATING for as long as the delays say; the setting itself holds at once."""
+    """Sets the status to UPDATING for the configured delay. The new setting applies immediately."""
     due_ms = call.now_ms + call.account.delays.status_change_ms
     stream.change(Change(due_ms, "UPDATING", lambda _at_ms: None))
     stream.settle(call.now_ms)
@@ -279,7 +279,7 @@ def _retain(call: Call, wrong_way: str, other: str) -> dict[str, Any]:
             f"{asked} for stream {stream.name} can not be {wrong_way} than existing retention "
             f"period ({present} hours). Use {other}RetentionPeriod API."
         )
-    stream.trim(call.now_ms)  # a longer retention does not bring back what is gone
+    stream.trim(call.now_ms)  # A longer retention period does not restore expired records.
     stream.settings.retention_h = hours
     return _updating(call, stream)
 
@@ -306,7 +306,7 @@ def disable_enhanced_monitoring(call: Call) -> dict[str, Any]:
 
 
 def _monitor(call: Call, wanted: bool) -> dict[str, Any]:
-    """Those that are asked for are wanted from now on, or no longer."""
+    """Enables or disables the shard-level metrics that the request names."""
     stream = call.account.active_stream(call.request, call.now_ms)
     asked, before = call.request["ShardLevelMetrics"], stream.settings.shard_metrics
     after = [
@@ -342,7 +342,7 @@ def put_resource_policy(call: Call) -> dict[str, Any]:
 
 
 def get_resource_policy(call: Call) -> dict[str, Any]:
-    """Without a policy an empty object, not an error (recorded)."""
+    """Returns an empty object instead of an error if there is no policy, as recorded on AWS."""
     return {"Policy": _stream(call).settings.policy or "{}"}
 
 
@@ -358,10 +358,9 @@ def delete_resource_policy(call: Call) -> dict[str, Any]:
 
 
 def checked_tags(call: Call, present: dict[str, str], added: dict[str, str]) -> dict[str, str]:
-    """``present`` and ``added`` together.
+    """Validates the ``added`` tags, and returns them merged with ``present``.
 
-    Raises ``InvalidArgumentException`` over the limit of tags, for a reserved key, or for
-    characters that the service refuses.
+    Raises ``InvalidArgumentException`` for too many tags, a reserved key or an invalid character.
     """
     tags, limit = present | added, call.account.limits.tags_per_resource
     for key, value in added.items():
@@ -412,7 +411,7 @@ def _pairs(tags: dict[str, str], keys: Sequence[str]) -> list[dict[str, str]]:
 
 
 def _tags(call: Call) -> dict[str, str]:
-    """Of the stream, or of the stream or consumer that ``ResourceARN`` names."""
+    """Returns the tags of the stream or consumer that the request names."""
     if "/consumer/" in call.request.get("ResourceARN", ""):
         consumer = {"ConsumerARN": call.request["ResourceARN"]}
         return call.account.consumer(consumer, call.now_ms)[1].tags
@@ -420,7 +419,7 @@ def _tags(call: Call) -> dict[str, str]:
 
 
 def _stream(call: Call) -> Stream:
-    """The one that the request names, by whatever member."""
+    """Returns the stream that ``StreamName``, ``StreamARN`` or ``ResourceARN`` names."""
     arn = {"StreamARN": call.request["ResourceARN"]} if "ResourceARN" in call.request else {}
     return call.account.stream(call.request | arn, call.now_ms)
 
@@ -511,10 +510,10 @@ def _open_shard(call: Call, stream: Stream, shard_id: str) -> Shard:
 
 
 def _reshard(call: Call, stream: Stream, steps: list[ReshardStep]) -> None:
-    """Takes effect when the stream has been UPDATING for as long as the delays say. Nothing else
-    may change the shards before: that needs the status ACTIVE."""
+    """Schedules the steps for the end of the UPDATING status. No other call can change the shards
+    until then, because that requires the status ACTIVE."""
     due_ms = call.now_ms + call.account.delays.status_change_ms
     stream.change(Change(due_ms, "UPDATING", lambda at_ms: stream.reshard(steps, at_ms)))
     stream.settle(call.now_ms)
     for shard in stream.open_shards:
-        shard.notify()  # its subscription looks when the change is due
+        shard.notify()  # Subscriptions must wake up when the change is due.

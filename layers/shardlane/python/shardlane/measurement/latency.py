@@ -1,7 +1,7 @@
-"""Latency measured in a function, and the log line that carries it to a report.
+"""Latency samples that a function takes, and the log line that carries them to a report.
 
-One line holds up to 500 records as arrays, not a line a record: at 1,000 records/s per shard the
-latter would cost more than the function.
+One line holds up to 500 records as arrays. At 1,000 records per second and shard, one log line per
+record would cost more than the function itself.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from shardlane.record import Record
 MESSAGE = "latency"
 """The ``message`` of the log line, and the name of the field with the arrays."""
 MOST_RECORDS_PER_LINE = 500
-"""About 70 kB: a CloudWatch Logs event may have 256 kB (PutLogEvents, quotas)."""
+"""Such a line is about 70 kB, below the 256 kB quota for an event in PutLogEvents."""
 MOST_HANDLE_MS = 60_000.0
-"""A load record may ask for so much of its handler's time and no more."""
+"""The longest handler duration that a load record can request."""
 
 
 class LoadPayload(NamedTuple):
-    """What a load record says about itself; times are the producer's, in epoch milliseconds."""
+    """The fields of a load record. Times are epoch milliseconds on the producer's clock."""
 
     seq: int
     sent_ms: float
     scheduled_ms: float | None
     handle_ms: float = 0.0
-    """What handling it is to take, as a slow handler would."""
+    """How long the handler sleeps to simulate slow processing."""
 
 
 def load_payload_of(record: Record) -> LoadPayload:
-    """Raises ``BadRecord`` with what is wrong; the reason never repeats the payload."""
+    """Raises ``BadRecord`` if the payload is invalid. The message never quotes the payload."""
     payload = record.json()
     if not isinstance(payload, dict):
         raise BadRecord(f"the payload is a JSON {type(payload).__name__}, not an object")
@@ -55,8 +55,11 @@ def load_payload_of(record: Record) -> LoadPayload:
 def sample_of(
     record: Record, load: LoadPayload, *, label: str, recv_ms: float, batch: int
 ) -> dict[str, Any]:
-    """What a consumer called ``label`` knows of a record when its handler is called (``recv_ms``).
-    ``batch``: how many records came together with it."""
+    """Returns the latency sample of one record.
+
+    ``label`` names the consumer, ``recv_ms`` is when its handler was called, and ``batch`` is the
+    number of records in the batch.
+    """
     return {
         "label": label,
         "seq": load.seq,
@@ -75,8 +78,10 @@ _SHARED = ("label", "shard_id")
 
 
 def log_fields_of(samples: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
-    """The ``latency`` fields of as many log lines as it takes, one shard and label a line; what no
-    record has is left out."""
+    """Yields the ``latency`` field of each log line that the samples need.
+
+    Each line covers one shard and one label. It omits columns in which every value is None.
+    """
 
     def place(sample: Mapping[str, Any]) -> tuple[str, str]:
         return sample["label"], sample["shard_id"]
@@ -94,7 +99,7 @@ def log_fields_of(samples: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, An
 
 
 def samples_in_text(line: str) -> list[dict[str, Any]]:
-    """The samples of a log line as a function wrote it; another line has none."""
+    """Parses the samples in a latency log line. Returns an empty list for any other line."""
     try:
         parsed = json.loads(line)
     except json.JSONDecodeError:
@@ -116,7 +121,7 @@ def _number(payload: Mapping[str, Any], name: str) -> float:
     value = payload[name]
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise BadRecord(f"field {name} is a JSON {type(value).__name__}, not a number")
-    # An integer may be too big for a float; both that and NaN would spoil every percentile.
+    # NaN, or an integer that is too large for a float, would corrupt every percentile.
     if not -1e15 < value < 1e15 or not math.isfinite(value):
         raise BadRecord(f"field {name} is not a finite number below 1e15")
     return value

@@ -1,7 +1,6 @@
-"""The load of an experiment: which record is sent when, with which key and payload.
+"""Plans and sends an experiment's load: the time, key and payload of each record.
 
-The producer on this machine, the one in virtual time and the function in the region send the same
-records.
+The local producer, the simulated producer and the load function on AWS all send the same records.
 """
 
 from __future__ import annotations
@@ -32,37 +31,37 @@ class Planned(NamedTuple):
     """One record to send."""
 
     at_ms: float
-    """From the start of the load."""
+    """The time since the start of the load."""
     key: str
     seq: int | None
-    """0, 1, 2 …; None is a poison record, which has no number."""
+    """The record's number, starting at 0, or None for a poison record."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadPlan:
-    """What a load consists of. ``load_plan`` makes one from a JSON object."""
+    """The description of a load. ``load_plan`` creates one from a JSON object."""
 
     seconds: float
     rate_per_s: float
     steps: tuple[tuple[float, float], ...] = ()
-    """``(from second, records per second)``: the rate from then on."""
+    """Changes of the rate, as ``(start second, records per second)``."""
     bursts: tuple[tuple[float, int], ...] = ()
-    """``(at second, records)``: so many more at once."""
+    """Additional records that are sent at once, as ``(second, record count)``."""
     poison: tuple[tuple[float, int], ...] = ()
-    """``(at second, number of the key)``: a record that no handler can read."""
+    """Records that no handler can parse, as ``(second, key number)``."""
     keys: int = 10
     distribution: Literal["turns", "uniform", "zipf"] = "turns"
-    """One key after the other; at random; or the n-th key 1/n as busy as the first."""
+    """How keys are chosen: in rotation, at random, or with key n at 1/n of the first key's rate."""
     hot_key_share: float = 0.0
-    """Of the records, for key 0 alone; the others share the rest."""
+    """The fraction of records that go to key 0. The other keys share the rest."""
     record_bytes: int = 0
-    """Of the data; a record is never shorter than its own fields need."""
+    """The size to which a payload is padded. A longer payload is not truncated."""
     handle_ms: float = 0.0
-    """What handling a record is to take; the record says it to whoever handles it."""
+    """How long the handler should take. Each payload carries this value."""
     senders: int = 1
-    """Puts under way at once; one sends a record after the other, as the published producer."""
+    """The number of concurrent puts. The producer of the published measurement used one."""
     seed: int = 0
-    """Of the keys."""
+    """The seed for choosing keys."""
 
     def __post_init__(self) -> None:
         check_number("seconds", self.seconds)
@@ -80,7 +79,7 @@ class LoadPlan:
                 check_value(f"the value of {name}[{index}]", value, 0)
 
     def planned(self) -> list[Planned]:
-        """Every record in the order of sending."""
+        """Returns all records in the order in which they are sent."""
         keys = self._keys()
         times_ms = sorted([*self._steady_ms(), *self._burst_ms()])
         records = [Planned(at_ms, next(keys), seq) for seq, at_ms in enumerate(times_ms)]
@@ -88,11 +87,11 @@ class LoadPlan:
         return sorted([*records, *poison], key=lambda each: each.at_ms)
 
     def sender_of(self, key: str) -> int:
-        """Which of the senders a key belongs to: always the same one, so that its order holds."""
+        """Returns the key's sender. A key always has the same sender, which preserves its order."""
         return zlib.crc32(key.encode()) % self.senders
 
     def payload(self, record: Planned, sent_ms: float, scheduled_ms: float) -> bytes:
-        """The data of a record; times are the sender's, epoch milliseconds."""
+        """Returns a record's data. Times are epoch milliseconds on the sender's clock."""
         if record.seq is None:
             return POISON
         values: dict[str, Any] = {
@@ -129,7 +128,8 @@ class LoadPlan:
             yield f"key-{0 if hot else next(numbers)}"
 
     def _numbers(self, random: Random) -> Iterator[int]:
-        first = 1 if self.hot_key_share and self.keys > 1 else 0  # key 0 has its share already
+        # The first key is skipped if it already receives hot_key_share of the records.
+        first = 1 if self.hot_key_share and self.keys > 1 else 0
         count = self.keys - first
         if self.distribution == "turns":
             number = 0
@@ -145,8 +145,10 @@ class LoadPlan:
 
 
 def load_plan(values: Mapping[str, Any]) -> LoadPlan:
-    """From what ``dataclasses.asdict`` of a plan gives, also after a way through JSON. Raises
-    ``SettingsError`` naming what is missing or unknown."""
+    """Rebuilds a plan from the result of ``dataclasses.asdict``, or from its JSON form.
+
+    Raises ``SettingsError`` if a field is missing, unknown or invalid.
+    """
     pairs = {name: _pairs(name, values[name]) for name in _SCHEDULES if name in values}
     try:
         return LoadPlan(**{**values, **pairs})
@@ -171,12 +173,14 @@ async def send(
     wall_ms: Callable[[], float],
     failures: tuple[type[Exception], ...],
 ) -> None:
-    """Sends each record at its time from ``start_ms`` (epoch) on. A sender puts one record after
-    the other, and a key has one sender: its order holds.
+    """Sends each record at its planned time after ``start_ms`` (epoch milliseconds).
 
-    ``tell(event, **values)`` hears ``sent``, ``poisoned``, ``resend`` (a put failed past the SDK's
-    retries and is tried once more) and ``not-sent`` (it failed again). ``failures`` are what
-    ``put`` raises then; anything else ends the sending and is raised.
+    Each key has one sender, which puts one record at a time, so a key's records stay in order.
+
+    ``tell(event, **values)`` is called with the events ``sent``, ``poisoned``, ``resend`` (a put
+    failed despite the SDK's retries and is tried once more) and ``not-sent`` (it failed again).
+    ``failures`` are the exceptions that count as a failed put. Any other exception stops all
+    senders and is raised.
     """
     lanes: list[list[Planned]] = [[] for _ in range(plan.senders)]
     for record in records:
