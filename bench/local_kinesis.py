@@ -1,11 +1,11 @@
-"""How fast the local Kinesis is, beside moto and ferrokinesis, a server in Rust.
+"""Compares the speed of the local Kinesis with moto and ferrokinesis, a server in Rust.
 
-    python -m bench.local_kinesis        # a minute; needs moto[server], and cargo for the other
+    python -m bench.local_kinesis        # a minute; needs moto[server] and cargo
 
-Each server is a process of its own on this machine. The client is a plain socket that sends the
-same bytes to all of them and parses nothing, so that the servers are measured and not the client.
-They take turns, so that what else the machine does meets all of them. The limits are off in ours:
-those of the others are off unless asked for.
+Each server runs in its own process. The client is a plain socket that sends the same bytes to each
+server and parses nothing, so its own cost is negligible. The servers take turns, so that other load
+on the machine affects them equally. The local Kinesis runs without limits, as the others do by
+default.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ def candidates(ours_only: bool) -> Iterator[Candidate]:
 
 
 def ferrokinesis() -> Candidate:
-    """Built below ``out/`` (minutes, once)."""
+    """Returns the ferrokinesis server. The first call builds it in ``out/``, which takes
+    minutes."""
     into = Path("out/bench").resolve()
     built = into / "bin" / "ferrokinesis"
     if not built.exists():
@@ -92,7 +93,7 @@ def free_port() -> int:
 @dataclass
 class Running:
     process: int
-    """Its number."""
+    """The process ID."""
     client: Client
 
 
@@ -132,7 +133,7 @@ def _connected(candidate: Candidate, process: subprocess.Popen[bytes]) -> Client
 
 @dataclass
 class Measured:
-    """What one server did, call by call, in seconds."""
+    """The duration in seconds of each call to one server."""
 
     name: str
     client: Client
@@ -140,7 +141,8 @@ class Measured:
     seconds: dict[str, list[float]]
 
     def per_s(self, operation: str, records: int) -> float:
-        """By the median call: what else the machine did must not count."""
+        """Returns records per second from the median call, which other load on the machine affects
+        least."""
         return records / percentile(sorted(self.seconds[operation]), 50)
 
 
@@ -149,7 +151,7 @@ def prepared(name: str, client: Client) -> Measured:
     _until_active(client)
     put = framed("PutRecords", orjson.dumps(_batch()))
     for _ in range(RECORDS_PER_GET // RECORDS_PER_PUT):
-        client.exchange(put)  # what is read below, and a warm-up
+        client.exchange(put)  # This warms up the server and writes the records that are read below.
     small = {"StreamName": STREAM, "Data": "aGk=", "PartitionKey": "k"}
     requests = {
         "GetRecords": _get(client),
@@ -185,7 +187,7 @@ def _get(client: Client) -> bytes:
 
 
 def timed(client: Client, request: bytes, times: int, at_most_s: float) -> list[float]:
-    """Seconds of each of so many exchanges, or of as many as fit, one after the other."""
+    """Times up to ``times`` sequential requests, and stops after ``at_most_s`` seconds."""
     seconds: list[float] = []
     while len(seconds) < times and sum(seconds) < at_most_s:
         started_s = time.perf_counter()
@@ -203,13 +205,13 @@ SHARDS = 10
 @dataclass
 class Pushed:
     ages_ms: list[float]
-    """Of every delivery, from before the put until the subscriber had it."""
+    """The time of each delivery, from before the put until the subscriber received it."""
     server_share: float
-    """Of one core, while records came."""
+    """The fraction of one core that the server used while records were being put."""
 
 
 def pushed(server: int, port: int, records_per_s: float, seconds: float) -> Pushed:
-    """``server`` is the process to watch."""
+    """Measures the push delay. ``server`` is the ID of the process whose CPU time is measured."""
     count = int(records_per_s * seconds)
     command = [sys.executable, "-m", "bench.push_subscriber", str(port), str(count * CONSUMERS)]
     with subprocess.Popen(
@@ -235,7 +237,8 @@ def cpu_s(pid: int) -> float:
 
 
 def _subscriptions(port: int) -> list[dict[str, Any]]:
-    """A stream with its consumers, and the requests that subscribe them to every shard."""
+    """Creates a stream and its consumers, and returns the requests that subscribe them to every
+    shard."""
     client = Client(port)
     client.call("CreateStream", {"StreamName": "push", "ShardCount": SHARDS})
     arn = "arn:aws:kinesis:us-east-1:000000000000:stream/push"
@@ -257,7 +260,7 @@ def _subscriptions(port: int) -> list[dict[str, Any]]:
 
 
 def produce(port: int, records_per_s: float, count: int) -> None:
-    """Puts one record at a time, the shards in turn, on an even schedule."""
+    """Puts one record at a time at a constant rate, rotating through the shards."""
     client = Client(port)
     started_s = time.perf_counter()
     for number in range(count):

@@ -1,4 +1,4 @@
-"""A Kinesis client that costs nothing: a socket, the bytes, and no parsing of what comes back."""
+"""A Kinesis client with minimal overhead, which sends prepared bytes over a plain socket."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ ANSWER_BYTES = 32 * 1024 * 1024
 
 
 class Client:
-    """One keep-alive connection, opened again where the server closes it after an answer."""
+    """One keep-alive connection, which is reopened if the server closes it after a response."""
 
     def __init__(self, port: int) -> None:
         self._port = port
         self._buffer = bytearray(ANSWER_BYTES)
-        """Of every answer: a new one each time would cost as much as what is measured."""
+        """Reused for every response, because allocating it would take as long as the measured
+        call."""
         self._socket = self._opened()
 
     def _opened(self) -> socket.socket:
@@ -28,12 +29,12 @@ class Client:
         self._socket.close()
 
     def call(self, operation: str, request: dict[str, Any]) -> dict[str, Any]:
-        """Raises ``RuntimeError`` with the answer if it is a refusal."""
+        """Raises ``RuntimeError`` with the response body if the call fails."""
         answer = bytes(self.exchange(framed(operation, orjson.dumps(request))))
         return dict(orjson.loads(answer)) if answer else {}
 
     def exchange(self, request: bytes) -> memoryview:
-        """The body, until the next exchange."""
+        """Sends a request and returns the response body, which is valid until the next exchange."""
         self._socket.sendall(request)
         have = end = 0
         while end <= 0:
@@ -59,7 +60,7 @@ class Client:
         return count
 
     def _ended(self, have: int) -> bool:
-        """Of a chunked answer."""
+        """Whether a chunked response is complete."""
         return self._buffer.endswith(b"0\r\n\r\n", 0, have)
 
 

@@ -1,12 +1,12 @@
-"""The other end of the push benchmark: so many subscriptions, read by one process as cheaply as
-Python can, so that the server is measured and not its client.
+"""The subscriber of the push benchmark. It reads many subscriptions in one process with minimal
+overhead, so that the benchmark measures the server.
 
     python -m bench.push_subscriber PORT DELIVERIES < requests
 
-Standard input holds the requests, a line of JSON each: ``[operation, body]``. It prints ``ready``
-once every subscription has its first frame, and at the end a JSON list: for each record the
-milliseconds from when its producer noted the time (its payload) until it was read here. Nothing is
-parsed before the last record is there, or ten seconds brought none.
+Each line of standard input is a JSON request: ``[operation, body]``. The program prints ``ready``
+once every subscription has its first frame. At the end, it prints a JSON list of each record's
+delay in milliseconds, measured from the send time in its payload. Parsing starts only after the
+last record has arrived, or after ten seconds without one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _RECORD = b'"Data":"'
 
 
 def subscribed(port: int, request: bytes) -> socket.socket:
-    """Returns once the first frame is there."""
+    """Opens a subscription, and returns its socket once the first frame has arrived."""
     opened = socket.create_connection(("127.0.0.1", port), timeout=60)
     opened.sendall(request)
     received = b""
@@ -41,7 +41,8 @@ def subscribed(port: int, request: bytes) -> socket.socket:
 
 
 def read(sockets: list[socket.socket], deliveries: int) -> list[tuple[float, bytes]]:
-    """What came, with the time at which it was read, until that many records are there."""
+    """Reads until ``deliveries`` records have arrived. Returns each chunk with its time of
+    receipt."""
     selector, by_number = selectors.DefaultSelector(), {each.fileno(): each for each in sockets}
     for number in by_number:
         selector.register(number, selectors.EVENT_READ)
@@ -62,7 +63,8 @@ def read(sockets: list[socket.socket], deliveries: int) -> list[tuple[float, byt
 
 
 def ages_ms(came: list[tuple[float, bytes]]) -> list[float]:
-    """A frame is small and comes in one piece."""
+    """Returns each record's delay. It assumes that a frame is small enough to arrive in one
+    chunk."""
     return [
         (at_s - float(base64.b64decode(part[: part.index(b'"')]))) * 1000
         for at_s, data in came

@@ -1,5 +1,7 @@
-"""What a reader of the benchmarks is told. It imports nothing of the lab: that takes longer than a
-reader's own start, which is measured."""
+"""The command-line arguments of the benchmark's readers.
+
+This module does not import the lab, which would take longer than the startup that is measured.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,13 @@ import argparse
 REGION = "us-east-1"
 POLL_S = 0.2
 ENOUGH_BYTES_PER_S = 1e12
-"""No limit: where the server has none, a reader that kept to 2 MiB/s would be measured waiting."""
+"""Disables the reader's own 2 MiB/s limit, which would dominate the result on an unlimited
+server."""
 
 
 def parser(description: str) -> argparse.ArgumentParser:
-    """The same arguments for all of them, as the foreign ones have."""
+    """Returns a parser for the arguments that all readers take, including those in other
+    languages."""
     made = argparse.ArgumentParser(description=description.partition("\n")[0])
     made.add_argument("kinesis", help="endpoint")
     made.add_argument("dynamodb", help="endpoint")

@@ -1,6 +1,6 @@
 """Reads a stream with async-kinesis, in the virtual environment of the contract clients.
 
-It hands out payloads only: a record's name is the number with which its payload begins.
+The library returns only payloads, so a record is identified by the number that starts its payload.
 """
 
 from __future__ import annotations

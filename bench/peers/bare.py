@@ -1,7 +1,7 @@
-"""Reads a stream with boto3 and nothing else: run as ``python -m bench.peers.bare``.
+"""Reads a stream with only boto3. Run it as ``python -m bench.peers.bare``.
 
-No leases, no checkpoints, no resharding, no retries but boto3's: the floor that a consumer's cost
-is measured against. Polling goes over the shards in turn; fan-out has a thread per shard.
+It is the baseline for a consumer's cost: it has no leases, checkpoints or resharding, and only
+boto3's retries. Polling reads the shards in turn, and fan-out uses one thread per shard.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Bare:
             for record in records:
                 if self._printed.record(record["SequenceNumber"], record["PartitionKey"]):
                     self._printed.flush()
-                    os._exit(0)  # the other threads wait for the network
+                    os._exit(0)  # The other threads are blocked on the network.
 
     def _shards(self) -> list[str]:
         return [
@@ -79,7 +79,7 @@ class Bare:
         return str(answer["ShardIterator"])
 
     def _consumer(self) -> str:
-        """Registers, and waits until it is ACTIVE."""
+        """Registers a stream consumer, and returns its ARN once it is ACTIVE."""
         described = self._client.describe_stream_summary(StreamName=self._stream)
         stream_arn = described["StreamDescriptionSummary"]["StreamARN"]
         made = self._client.register_stream_consumer(StreamARN=stream_arn, ConsumerName=self._name)

@@ -1,4 +1,4 @@
-"""The readers that nobody here wrote: how each is built, and how it is started."""
+"""How to build and start each reader that the benchmarks compare."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ FAN_OUT = "fan-out"
 
 
 class Missing(Exception):
-    """A tool, or an installed package, that the peer needs."""
+    """A tool or package that the peer needs is not installed."""
 
 
 @dataclass(frozen=True)
 class Where:
-    """What a peer is told."""
+    """The arguments with which a peer is started."""
 
     kinesis: str
     dynamodb: str
     stream: str
     count: int
     application: str
-    """Names its lease table and its registered consumer."""
+    """The name of the peer's lease table and registered consumer."""
 
 
 @dataclass(frozen=True)
@@ -45,14 +45,15 @@ class Peer:
     build: Callable[[], None]
     command: Callable[[Where, str], Sequence[str | Path]]
     frame_gap_ms: float = FRAME_GAP_MS
-    """Between two frames that are pushed to it."""
+    """The minimum time between two fan-out frames for this peer."""
 
     @property
     def title(self) -> str:
         return f"{self.name} {self.mode}"
 
     def prepare(self) -> None:
-        """Builds it. Raises ``Missing``, and ``RuntimeError`` if the build fails."""
+        """Builds the peer. Raises ``Missing`` without a required tool, and ``RuntimeError`` if the
+        build fails."""
         for tool in self.tools:
             if shutil.which(tool) is None:
                 raise Missing(f"no `{tool}` on PATH")
@@ -74,7 +75,7 @@ def _run(folder: Path, *command: str) -> None:
 
 KCL = HERE / "kcl"
 FIRST_READ = 100
-"""Records per GetRecords call, so that it can be stopped in the middle of a shard."""
+"""A small GetRecords limit, so that the KCL can be stopped in the middle of a shard."""
 
 
 def build_kcl() -> None:
@@ -82,7 +83,7 @@ def build_kcl() -> None:
 
 
 def kcl(where: Where, mode: str, most_per_read: int | None = None) -> list[str | Path]:
-    """``most_per_read``: records of a GetRecords call."""
+    """``most_per_read`` limits the records per GetRecords call."""
     target = KCL / "target"
     more = [] if most_per_read is None else [str(most_per_read)]
     return [
@@ -119,7 +120,7 @@ def find_lifion() -> None:
 
 
 def lifion(where: Where, mode: str) -> list[str | Path]:
-    """It prints payloads, and its script reads the stream "orders"."""
+    """The script prints payloads, and always reads the stream "orders"."""
     scripts: list[str | Path] = ["-r", JAVASCRIPT / "dns.cjs", JAVASCRIPT / "lifion.cjs"]
     told = [where.kinesis, where.dynamodb, str(where.count), mode, where.application]
     return ["node", *scripts, *told]
@@ -146,7 +147,7 @@ def ours(where: Where, mode: str, *options: str) -> list[str | Path]:
 
 
 def bare(where: Where, mode: str, *options: str) -> list[str | Path]:
-    """boto3 and nothing else."""
+    """Returns the command of the baseline reader, which uses only boto3."""
     return [sys.executable, "-m", "bench.peers.bare", *_told(where, mode), *options]
 
 
@@ -191,6 +192,6 @@ PEERS = (
     Peer("harlow", POLLING, ("go",), build_harlow, harlow),
     Peer("ruststream", POLLING, ("cargo",), build_ruststream, ruststream),
     Peer("lifion", POLLING, ("node",), find_lifion, lifion),
-    # It loses frames that it reads together, which a busy machine makes of 5 ms.
+    # lifion loses frames that it reads together, which a gap of 5 ms allows on a busy machine.
     Peer("lifion", FAN_OUT, ("node",), find_lifion, lifion, frame_gap_ms=100.0),
 )

@@ -1,8 +1,11 @@
-"""The Kinesis Client Library, then our consumer, then the library again, on one lease table; and
-our record processor on ``kcl-rs``, stopped and started again.
+"""Checks handovers on one lease table.
 
-Each goes on where the one before it stopped, in the middle of a shard; a shard is split meanwhile.
-Every record has to be seen, no key's order broken, and nothing that is not ours changed.
+The first trial runs the Kinesis Client Library, then the shardlane worker, then the KCL again. The
+second stops and restarts shardlane's record processor on ``kcl-rs``.
+
+Each reader continues in the middle of a shard, and a shard is split during the trial. Every record
+must be read, each key must stay in order, and shardlane must not change other attributes of the
+table.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ Rows = dict[str, Item]
 
 
 def try_hand_over() -> tuple[bool, str]:
-    """Whether it holds, and a sentence. Raises ``RuntimeError`` if a program fails."""
+    """Returns whether the trial passed, and a summary. Raises ``RuntimeError`` if a program
+    fails."""
     with local_kinesis() as kinesis, local_aws() as services:
         stream = Stream.create(local_client("kinesis", kinesis.endpoint, REGION), STREAM, SHARDS)
         stream.put(RECORDS // 2, per_s=PER_S)
@@ -53,7 +57,8 @@ def try_hand_over() -> tuple[bool, str]:
 
 
 def try_restart() -> tuple[bool, str]:
-    """Whether it holds, and a sentence. Raises ``RuntimeError`` if a program fails."""
+    """Returns whether the trial passed, and a summary. Raises ``RuntimeError`` if a program
+    fails."""
     with local_kinesis() as kinesis, local_aws() as services:
         stream = Stream.create(local_client("kinesis", kinesis.endpoint, REGION), STREAM, SHARDS)
         stream.put(RECORDS // 2, per_s=PER_S)
@@ -83,14 +88,14 @@ def _three_turns(stream: Stream, dynamodb: Any, where: Where) -> tuple[bool, str
 
 
 def _in_the_middle(command: list[Any]) -> list[str]:
-    """Stopped while there is more to read."""
+    """Runs a reader, and stops it before it has read all records."""
     with running(Program(command)) as program:
         program.wait_for_lines(RECORDS // 8, PATIENCE_S)
         return _stopped(program)
 
 
 def _while_split(stream: Stream, where: Where) -> list[str]:
-    """Ours reads on, across a split, and is stopped before it has seen everything."""
+    """Runs the shardlane worker across a split, and stops it before the last records are put."""
     with running(Program(ours(where, POLLING, "--leases", "dynamodb"))) as program:
         program.wait_for_lines(1, PATIENCE_S)
         stream.split(FIRST_SHARD)
@@ -129,7 +134,7 @@ def _rows(dynamodb: Any) -> Rows:
 
 
 def _add_foreign_column(dynamodb: Any) -> None:
-    """As a later version of the library might have one."""
+    """Adds an attribute that shardlane does not know, as a later KCL version might."""
     for key in _rows(dynamodb):
         dynamodb.update_item(
             TableName=TABLE,
@@ -140,7 +145,7 @@ def _add_foreign_column(dynamodb: Any) -> None:
 
 
 def _changed(before: Rows, after: Rows) -> Iterator[str]:
-    """Rows that are gone, and attributes that were not ours to change and are not as before."""
+    """Yields the rows that were deleted, and the attributes that changed although they must not."""
     for key, item in before.items():
         now = after.get(key)
         if now is None:

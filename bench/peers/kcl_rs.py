@@ -1,4 +1,4 @@
-"""Reads a stream with kcl-rs, the Kinesis Client Library in Rust, by its own record processor."""
+"""Reads a stream with kcl-rs, the Kinesis Client Library in Rust, and a plain record processor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bench.peers.printed import Printed
 
 given = parser(__doc__).parse_args()
 printed = Printed(given.count, timed=given.timed)
-# One endpoint_url would be that of all services.
+# The scheduler's endpoint_url argument would apply to all services.
 os.environ["AWS_ENDPOINT_URL_KINESIS"] = given.kinesis
 os.environ["AWS_ENDPOINT_URL_DYNAMODB"] = os.environ["AWS_ENDPOINT_URL_CLOUDWATCH"] = given.dynamodb
 
@@ -25,11 +25,11 @@ class Printer(RecordProcessorBase):  # type: ignore[misc]
         for record in told.records:  # type: ignore[attr-defined]
             if printed.record(record.sequence_number, record.partition_key):
                 printed.flush()
-                os._exit(0)  # a graceful end takes it half a minute
+                os._exit(0)  # A graceful shutdown takes half a minute.
         told.checkpointer.checkpoint()  # type: ignore[attr-defined]
 
     def lease_lost(self, lease_lost_input: object) -> None:
-        """Somebody else goes on."""
+        """Another worker continues with the shard."""
 
     def shard_ended(self, shard_ended_input: object) -> None:
         shard_ended_input.checkpointer.checkpoint()  # type: ignore[attr-defined]

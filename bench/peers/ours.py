@@ -1,6 +1,6 @@
-"""Reads a stream with ``shardlane.consumer``: run as ``python -m bench.peers.ours``.
+"""Reads a stream with ``shardlane.consumer``. Run it as ``python -m bench.peers.ours``.
 
-It ends once it has seen so many different records, or when its input ends.
+It exits after ``count`` distinct records, or when its standard input closes.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def subscription(given: argparse.Namespace) -> Subscription:
 
 
 class Handlers:
-    """One for each way to be called; all print."""
+    """An async, a threaded and a batch handler, which all print their records."""
 
     def __init__(self, given: argparse.Namespace, subscription: Subscription) -> None:
         self._printed = Printed(given.count, timed=given.timed)
@@ -90,7 +90,7 @@ class Handlers:
 
 
 def stop_with_input(subscription: Subscription) -> None:
-    while os.read(0, 1 << 16):  # not sys.stdin: its lock would outlive the loop
+    while os.read(0, 1 << 16):  # Reading sys.stdin would hold its lock during shutdown.
         pass
     subscription.stop()
 
@@ -112,5 +112,5 @@ async def main() -> int:
 
 
 if __name__ == "__main__":
-    # As the reader on kcl-rs ends: taking an interpreter down is no part of reading.
+    # Like the kcl-rs reader, skip the interpreter's shutdown, which is not part of the measurement.
     os._exit(asyncio.run(main()))

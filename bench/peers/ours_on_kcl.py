@@ -1,8 +1,8 @@
-"""Reads a stream with ``shardlane.kcl`` on the engine ``kcl-rs``: run as
-``python -m bench.peers.ours_on_kcl``. Every 500th record fails three times before it works, and
-one in 997 never does: it is dropped.
+"""Reads a stream with ``shardlane.kcl`` on ``kcl-rs``.
 
-It ends once it has seen so many different records, or when its input ends.
+Run it as ``python -m bench.peers.ours_on_kcl``. Every 500th record fails three times before it
+succeeds, and every 997th always fails and is dropped. It exits after ``count`` distinct records, or
+when its standard input closes.
 """
 
 from __future__ import annotations

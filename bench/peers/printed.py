@@ -1,4 +1,4 @@
-"""What every Python reader of the benchmarks does with a record: a line, and a count."""
+"""The output of the benchmark's Python readers, which print and count each record."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ _FLUSH_S = 0.02
 
 
 class Printed:
-    """Prints a line per record, not later than 20 ms after it came, and knows when enough
-    different ones were seen. May be called from every thread."""
+    """Prints a line for each record within 20 ms, and counts distinct records. It is
+    thread-safe."""
 
     def __init__(self, count: int, *, timed: bool = False) -> None:
-        """``timed``: each line ends with the time at which the record came (epoch ms)."""
+        """With ``timed``, each line ends with the time of receipt in epoch milliseconds."""
         self._count = count
         self._timed = timed
         self._seen: set[str] = set()
@@ -24,9 +24,9 @@ class Printed:
         threading.Thread(target=self._flush_for_ever, daemon=True).start()
 
     def record(self, sequence_number: str, key: str) -> bool:
-        """Says whether it is enough."""
+        """Queues a record's line, and returns whether ``count`` distinct records have been seen."""
         came = f" {time.time() * 1000:.3f}" if self._timed else ""
-        # Without the lock: threads that queue for it would be all that is measured.
+        # This takes no lock, because contention for it would dominate the measurement.
         self._held.append(f"{sequence_number} {key}{came}\n")
         self._seen.add(sequence_number)
         return len(self._seen) >= self._count

@@ -1,4 +1,4 @@
-"""A reader as a process that prints a line per record, and when each line came."""
+"""Runs a reader as a process, and records when each line of its output arrives."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from bench.peers.usage import cpu_s
 _CHUNK = 1 << 20
 _ERRORS_SHOWN = 2_000
 _LEAST_CPU_S = 0.01
-"""The kernel counts in such steps."""
+"""The resolution of the kernel's CPU time accounting."""
 
 
 class Program:
-    """Starts at once. ``close`` ends it if it has not ended by itself."""
+    """A process that starts immediately. ``close`` kills it if it is still running."""
 
     def __init__(self, command: Sequence[str | Path]) -> None:
         self._open = contextlib.ExitStack()
@@ -37,7 +37,7 @@ class Program:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._errors,
-            process_group=0,  # not a session: it keeps its share of the processor
+            process_group=0,  # A new session would change the process's share of the CPU.
         )
         self._chunks: list[tuple[float, bytes]] = []
         self._cpu_at_first_s = self._cpu_s = 0.0
@@ -65,14 +65,14 @@ class Program:
             self._more.notify_all()
 
     def wait_for_lines(self, count: int, patience_s: float) -> None:
-        """Raises ``RuntimeError`` if they do not come."""
+        """Raises ``RuntimeError`` unless ``count`` lines arrive within ``patience_s``."""
         with self._more:
             self._more.wait_for(lambda: self._lines >= count or self._ended, patience_s)
             if self._lines < count:
                 raise RuntimeError(f"printed {self._lines} of {count} lines: {self.errors()}")
 
     def wait(self, patience_s: float) -> None:
-        """Until it ends by itself. Raises ``RuntimeError`` if it does not, or with an error."""
+        """Waits for the process to exit. Raises ``RuntimeError`` if it fails or times out."""
         reaped_s = _cpu_of_ended_s()
         try:
             code = self._process.wait(patience_s)
@@ -86,13 +86,13 @@ class Program:
             raise RuntimeError(f"ended with {code} after {self._lines} lines: {self.errors()}")
 
     def runs_on_for(self, seconds: float) -> None:
-        """Raises ``RuntimeError`` if it ends meanwhile."""
+        """Waits for ``seconds``. Raises ``RuntimeError`` if the process exits during that time."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             code = self._process.wait(seconds)
             raise RuntimeError(f"ended with {code}: {self.errors()}")
 
     def end_input(self) -> None:
-        """Tells a program that reads its input that it is enough."""
+        """Closes standard input, which tells the reader to stop."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
@@ -100,30 +100,30 @@ class Program:
         return b"".join(chunk for _, chunk in self._chunks).decode().splitlines()
 
     def reading_s(self) -> float:
-        """From its first line to its last."""
+        """Returns the time from the first line of output to the last."""
         return self._chunks[-1][0] - self._chunks[0][0] if self._chunks else 0.0
 
     def lines_per_s(self) -> float:
-        """Lines after the first that were read together, over the time since. Raises
-        ``RuntimeError`` if all came at once."""
+        """Returns the rate of lines after the first chunk of output. Raises ``RuntimeError`` if
+        there was only one chunk."""
         if len(self._chunks) < 2:
             raise RuntimeError(f"printed its {self._lines} lines at once: put more records")
         return self._later() / self.reading_s()
 
     def lines_per_cpu_s(self) -> float:
-        """The same over the processor time that it took since, until it ended: what is left to
-        compare where other programs want the processors too."""
+        """Returns the lines per CPU second from the first chunk until the exit. Unlike
+        ``lines_per_s``, this is comparable on a busy machine."""
         return self._later() / max(self._cpu_s - self._cpu_at_first_s, _LEAST_CPU_S)
 
     def _later(self) -> int:
         return self._lines - self._chunks[0][1].count(b"\n")
 
     def first_line_s(self) -> float:
-        """From its start to its first line."""
+        """Returns the time from the start of the process to its first line."""
         return self._chunks[0][0] - self.started_s if self._chunks else 0.0
 
     def errors(self) -> str:
-        """The end of what it wrote to its standard error."""
+        """Returns the end of the process's standard error output."""
         size = os.fstat(self._errors.fileno()).st_size
         told = os.pread(self._errors.fileno(), _ERRORS_SHOWN, max(0, size - _ERRORS_SHOWN))
         return told.decode(errors="replace").strip() or "and said nothing"
@@ -146,7 +146,7 @@ def _cpu_of_ended_s() -> float:
 
 @contextlib.contextmanager
 def running(program: Program) -> Iterator[Program]:
-    """Ends it however the block ends."""
+    """Closes the program when the block exits."""
     try:
         yield program
     finally:

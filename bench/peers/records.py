@@ -1,4 +1,4 @@
-"""What is put into the stream, and whether a reader saw it as it should."""
+"""Writes the benchmark's records, and checks that a reader received them all in order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Put:
 
 @dataclass
 class Stream:
-    """A stream that is written through boto3, and everything that was put into it, in order."""
+    """A stream that is written through boto3, with the list of its records in order."""
 
     client: Any
     name: str
@@ -37,8 +37,8 @@ class Stream:
         return Stream(client, name, keys)
 
     def put(self, count: int, *, per_s: float | None = None, per_put: int = PER_PUT) -> None:
-        """``per_put`` records a call. Raises ``RuntimeError`` if an entry is refused: repeated, it
-        would change the order."""
+        """Puts ``count`` records in calls of ``per_put``. Raises ``RuntimeError`` if an entry is
+        rejected, because retrying it would change the order."""
         started_s, first = time.monotonic(), len(self.puts)
         while (done := len(self.puts) - first) < count:
             if per_s is not None:
@@ -56,7 +56,7 @@ class Stream:
             self.puts.append(Put(number, key, entry["SequenceNumber"], sent_ms))
 
     def put_one_into_each_shard(self) -> None:
-        """Of an evenly cut stream."""
+        """Addresses each shard by its first hash key."""
         shards = self.client.list_shards(StreamName=self.name)["Shards"]
         for number, shard in enumerate(shards):
             self.client.put_record(
@@ -67,7 +67,7 @@ class Stream:
             )
 
     def split(self, shard_id: str) -> None:
-        """In the middle of its range."""
+        """Splits a shard in the middle of its hash key range."""
         shards = self.client.list_shards(StreamName=self.name)["Shards"]
         (shard,) = [each for each in shards if each["ShardId"] == shard_id]
         first, last = (
@@ -87,15 +87,15 @@ def payload(number: int, key: str) -> bytes:
 
 @dataclass(frozen=True)
 class Verdict:
-    """Of the lines that a reader printed."""
+    """The result of checking the lines that a reader printed."""
 
     records: int
     different: int
     missing: int
     out_of_order: int
-    """Records first seen after a later one of their key."""
+    """The number of records that first appeared after a later record of their key."""
     strangers: int
-    """Lines that name no record."""
+    """The number of lines that match no record."""
 
     @property
     def holds(self) -> bool:
@@ -111,7 +111,7 @@ class Verdict:
 
 
 def judged(puts: Iterable[Put], lines: Iterable[str]) -> Verdict:
-    """``lines`` begin with a record's sequence number, or with its number (its payload)."""
+    """Checks ``lines``, each of which starts with a record's sequence number or its payload."""
     by_name = dict(_names(puts))
     seen: set[int] = set()
     latest: defaultdict[str, int] = defaultdict(lambda: -1)

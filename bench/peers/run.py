@@ -3,8 +3,8 @@
     make peers                                # minutes; needs Java and Maven, Go, Rust, Node.js
     python -m bench.peers.run kcl "hand-over" # select by name prefix
 
-Each has to see every record at least once, and each key's records in their order. Ends with 1 if
-one of them does not, and with 3 if something that one of them needs is missing.
+Each client must receive every record at least once, and each key's records in order. The exit
+status is 1 if a client fails, and 3 if a tool that a client needs is missing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FAILED = 1
 INCOMPLETE = 3
 
 Trial = Callable[[], tuple[bool, str]]
-"""Whether it holds, and a sentence."""
+"""A trial returns whether it passed, and a summary."""
 
 
 def line(title: str, told: str) -> None:
@@ -33,7 +33,7 @@ def line(title: str, told: str) -> None:
 
 
 def outcome_of(title: str, trial: Trial) -> int:
-    """Prints what came of it; returns its part of the exit status."""
+    """Runs a trial, prints its result and returns its exit status."""
     try:
         holds, told = trial()
     except Missing as missing:
@@ -75,7 +75,7 @@ def trials(records: int) -> Iterator[tuple[str, Trial]]:
 
 
 def status_of(outcomes: Iterable[int]) -> int:
-    """A failure says more than something that is missing."""
+    """Combines exit statuses. A failure takes precedence over a missing tool."""
     found = set(outcomes)
     return FAILED if FAILED in found else max(found, default=0)
 

@@ -1,5 +1,5 @@
-"""A local Kinesis as a process of its own: ``python -m bench.peers.serve [--unlimited]`` says its
-port in one line and runs until its input is closed."""
+"""Runs a local Kinesis in its own process: ``python -m bench.peers.serve [--unlimited]`` prints its
+port and runs until its standard input closes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from shardlane_lab.kinesis.server import FRAME_GAP_MS, KinesisServer, system_wal
 
 
 async def serve(limits: Limits, frame_gap_ms: float) -> None:
-    gc.set_threshold(100_000, 50, 100)  # as ``shardlane-lab kinesis`` does
+    gc.set_threshold(100_000, 50, 100)  # `shardlane-lab kinesis` uses the same thresholds.
     server = KinesisServer(Kinesis(limits=limits), system_wall_ms, frame_gap_ms=frame_gap_ms)
     port = await server.start(0)
     sys.stdout.write(f"{port}\n")

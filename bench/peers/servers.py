@@ -1,4 +1,4 @@
-"""The services that a trial runs against, each a process of its own on this machine."""
+"""Starts the local services for a trial, each in its own process."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class Kinesis:
 def local_kinesis(
     *, unlimited: bool = False, frame_gap_ms: float = FRAME_GAP_MS
 ) -> Iterator[Kinesis]:
-    """``frame_gap_ms``: between two frames that are pushed. Raises ``RuntimeError`` if it does not
-    start."""
+    """``frame_gap_ms`` is the minimum time between fan-out frames. Raises ``RuntimeError`` if the
+    server does not start."""
     options = ["--frame-gap-ms", str(frame_gap_ms), *(["--unlimited"] if unlimited else [])]
     command = [sys.executable, "-m", "bench.peers.serve", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -39,12 +39,13 @@ def local_kinesis(
         try:
             yield Kinesis(f"http://127.0.0.1:{int(port)}", process.pid)
         finally:
-            process.communicate(timeout=STOPS_WITHIN_S)  # closes its input, which ends it
+            process.communicate(timeout=STOPS_WITHIN_S)  # Closing standard input stops the server.
 
 
 @contextmanager
 def local_aws() -> Iterator[LocalAws]:
-    """moto's DynamoDB (and CloudWatch) behind our lock: moto alone is not atomic."""
+    """Starts moto's DynamoDB and CloudWatch behind the lab's lock, because moto's operations are
+    not atomic."""
     with asyncio.Runner() as runner:
         services = LocalAws()
         runner.run(services.start())
@@ -55,7 +56,7 @@ def local_aws() -> Iterator[LocalAws]:
 
 
 def environment() -> dict[str, str]:
-    """For a client: nothing of the user's own AWS configuration reaches it."""
+    """Returns a reader's environment, without any of the user's AWS configuration."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     return kept | {
         "AWS_ACCESS_KEY_ID": "local",

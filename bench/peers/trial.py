@@ -1,4 +1,4 @@
-"""One peer, one stream, one split while it reads."""
+"""A trial in which one peer reads a stream while a shard is split."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ STREAM = "orders"
 SHARDS = 2
 FIRST_SHARD = "shardId-000000000000"
 PER_S = 1_000.0
-"""Half of what two shards take, so that no key's burst is refused."""
+"""Half of the capacity of two shards, so that an uneven burst is not throttled."""
 PATIENCE_S = 240.0
-"""Some look for new shards every 30 s, and a virtual machine warms up."""
+"""Some peers discover new shards only every 30 s, and a language runtime can start slowly."""
 
 
 @dataclass(frozen=True)
@@ -32,9 +32,9 @@ class Seen:
 
 
 def reads_across_a_split(peer: Peer, dynamodb: str, records: int) -> Seen:
-    """Half of the records are there when it starts; the others come after a split.
+    """Starts the peer with half of the records in the stream, and puts the rest after a split.
 
-    Raises ``RuntimeError`` if it fails, or has not seen everything in time.
+    Raises ``RuntimeError`` if the peer fails or does not read every record in time.
     """
     with local_kinesis(frame_gap_ms=peer.frame_gap_ms) as kinesis:
         client = local_client("kinesis", kinesis.endpoint, REGION)

@@ -1,4 +1,4 @@
-"""What a process has used, and how busy the machine is."""
+"""Measures a process's CPU time and memory, and the machine's load."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import psutil
 
 
 def cpu_s(process_id: int) -> float:
-    """Seconds of processor time so far, in user mode and in the kernel."""
+    """Returns the process's user and system CPU time in seconds."""
     times = psutil.Process(process_id).cpu_times()
     return times.user + times.system
 
@@ -21,5 +21,5 @@ def resident_mib(process_id: int) -> float:
 
 
 def load() -> str:
-    """Running processes, on average over a minute, and the processors there are."""
+    """Describes the one-minute load average and the number of cores."""
     return f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores"

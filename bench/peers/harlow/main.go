@@ -1,4 +1,4 @@
-// Reads a stream with harlow/kinesis-consumer until it has seen so many records.
+// Reads a stream with harlow/kinesis-consumer until it has seen COUNT distinct records.
 //
 // Arguments: KINESIS DYNAMODB STREAM COUNT MODE APPLICATION; it polls, keeps its checkpoints in
 // memory, and looks for new shards every 30 s.
@@ -21,7 +21,7 @@ import (
 	memory "github.com/harlow/kinesis-consumer/store/memory"
 )
 
-// seen prints each record and ends the scan when it knows enough different ones.
+// seen prints each record and ends the scan after enough distinct records.
 type seen struct {
 	mu     sync.Mutex
 	out    *bufio.Writer

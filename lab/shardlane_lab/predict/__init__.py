@@ -1,2 +1,2 @@
-"""One fast model of a shard and its readers: it plays experiments, is validated against the
-published measurement, and is asked by the planner."""
+"""A fast model of a shard and its readers. It runs experiments, supplies the planner's latencies,
+and is validated against the published measurement."""

@@ -55,13 +55,13 @@ class Candidate:
 
     @cached_property
     def figures(self) -> tuple[GroupFigures, ...]:
-        """One for each group; empty if the candidate is impossible."""
+        """The figures of each group, or none if the candidate is impossible."""
         groups = () if self.blockers else self.groups
         return tuple(measure(self.question, self.sizing, group) for group in groups)
 
     @property
     def p99_ms(self) -> float:
-        """Of the slowest group in its worst seed; 0 without any record."""
+        """The p99 of the slowest group with its worst seed, or 0 if no record was handled."""
         found = (each.handled_ms["p99"].high for each in self.figures if each.handled_ms)
         return max(found, default=0.0)
 

@@ -35,7 +35,7 @@ from shardlane_lab.predict.sizing import (
 )
 
 ROUND_TRIP_MS = 5.5
-"""Of a GetRecords call in the published measurement."""
+"""The round trip of a GetRecords call in the published measurement."""
 
 _Offer = Callable[[Question], Sequence[Candidate]]
 

@@ -1,9 +1,11 @@
-"""One shard and its readers in virtual time: the same arguments give the same run, to the last bit.
+"""Simulates one shard and its readers. The same arguments always produce the same result.
 
-Records arrive; whoever shares the shard's five GetRecords calls a second takes turns; enhanced
-fan-out pushes without asking anybody; then batches form and are handled. Delays and polls are those
-of the local service, fitted to Round 1 of the published measurement; limits are the documented
-quotas; retries are botocore's own.
+First, the records arrive. Polling readers then compete for the shard's five GetRecords calls per
+second, while enhanced fan-out pushes to its readers independently. Finally, the records are batched
+and handled.
+
+Delays and polling intervals are those of the local service, which are fitted to Round 1 of the
+published measurement. Limits are the documented quotas, and retries follow botocore.
 """
 
 from __future__ import annotations
@@ -27,33 +29,33 @@ from shardlane_lab.kinesis.limiters import limiter
 from shardlane_lab.kinesis.limits import Delays, Limits
 
 Times = NDArray[np.float64]
-"""Milliseconds from the first scheduled send, one for each record in stream order."""
+"""Times in milliseconds since the first scheduled send, usually one per record in stream order."""
 
 MAX_EVENT_BYTES = 6 * 1024 * 1024
-"""Of one invocation's event (Lambda quotas: invocation payload, synchronous)."""
+"""The maximum size of an event (Lambda quotas: synchronous invocation payload)."""
 ENVELOPE_BYTES = 564
-"""Of a record in the event, beside its data in base64."""
+"""The size of a record in an event, excluding its base64 data."""
 SETTLE_MS = 1_000.0
-"""After the last send the model looks this often whether everybody has everything …"""
+"""After the last send, the interval between checks that every reader has every record."""
 GIVE_UP_MS = 1_800_000.0
-"""… and half an hour later it waits no longer."""
+"""How long after the last send the simulation stops waiting for readers."""
 
 
-# --- what goes in -----------------------------------------------------------------------------
+# --- inputs -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardLoad:
-    """What one shard is sent."""
+    """The load on one shard."""
 
     rate_per_s: float
     seconds: float
     record_bytes: int = 100
     keys: int = 10
-    """Partition keys, used in turn."""
+    """The number of partition keys, which are used in rotation."""
     pattern: Literal["steady", "poisson"] = "steady"
     producer: Literal["one-by-one", "many"] = "one-by-one"
-    """``one-by-one``: a put starts when the one before it has ended, as in the published run."""
+    """With ``one-by-one``, each put waits for the previous one, as in the published measurement."""
     schedule_ms: tuple[float, ...] | None = None
     """Ascending send times, for a load that follows neither pattern."""
 
@@ -65,15 +67,15 @@ class Reader:
     label: str
     kind: Kind
     interval_ms: float = 200.0
-    """Of a boto3 poller: the pause after each call."""
+    """A boto3 poller's pause after each call."""
     handler_ms: float = 0.0
-    """For one record."""
+    """The time to handle one record."""
     workers: int = 1
-    """Records handled at once: in one batch (Lambda) or in one process (boto3), by key."""
+    """The number of keys that are handled concurrently in a Lambda batch or a boto3 process."""
     batch_size: int = 100
     window_ms: float = 0.0
     parallelization: int = 1
-    """Of an event source mapping, as the two above."""
+    """The ParallelizationFactor. Like the two fields above, it applies only to mappings."""
 
     @property
     def shares_reads(self) -> bool:
@@ -90,33 +92,34 @@ class Parameters:
     """What the model assumes about the service and the SDK."""
 
     label: str
-    """Of the calibration, as reports name it."""
+    """The calibration's name in reports."""
     delays: Delays = field(default_factory=Delays.measured)
     limits: Limits = field(default_factory=Limits)
     polling: PollTiming = field(default_factory=PollTiming.measured)
-    """Of a standard mapping."""
+    """The polling behavior of a standard mapping."""
     retries: RetryRules = field(default_factory=RetryRules)
     rejected_poll_s: float = 1.0
-    """With several standard mappings on a shard a poll can be refused; the next one comes after a
-    uniform pause of at most this. AWS documents no number: an assumption."""
+    """The maximum of the uniformly random pause after a mapping's throttled poll, which requires
+    several mappings on a shard. This is an assumption, because AWS documents no value."""
     function_overhead_ms: float = 5.0
-    """Duration of an invocation apart from the handler's own time: an assumption, which the
-    published latencies do not depend on."""
+    """The duration of an invocation, excluding the handler. This is an assumption, which does not
+    affect the published latencies."""
     reading_before_ms: float = 3000.0
-    """Every reader polls for so long before the first record is sent, as in the published run."""
+    """How long the readers poll before the first record is sent, as in the published
+    measurement."""
 
 
 H0 = Parameters(label="H0")
-"""botocore's backoff as it is written."""
+"""The calibration with botocore's unmodified backoff."""
 
 H1 = replace(H0, label="H1", retries=RETRY_CALIBRATIONS["H1"])
-"""Backoff 1.29 times as long: found with Round 2 in view, and nothing in botocore explains it. A
-calibration, not a mechanism."""
+"""The calibration with 1.29 times botocore's backoff. The factor was tuned on Round 2, and nothing
+in botocore explains it."""
 
 CALIBRATIONS = {each.label: each for each in (H0, H1)}
 
 
-# --- what comes out ---------------------------------------------------------------------------
+# --- results ----------------------------------------------------------------------------------
 
 
 def _none() -> Times:
@@ -125,8 +128,8 @@ def _none() -> Times:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """One reader's side. By-record arrays may be shorter than the stream: the rest was not received
-    before the model gave up waiting."""
+    """The results of one reader. The per-record arrays omit records that it had not received when
+    the simulation ended."""
 
     reader: Reader
     received_ms: Times
@@ -136,15 +139,15 @@ class Reading:
     quota_lowest: int | None = None
     """The fewest retry tokens that a boto3 poller had at any time."""
     answered_ms: Times = field(default_factory=_none)
-    """GetRecords calls that the service answered …"""
+    """The times of successful GetRecords calls."""
     refused_ms: Times = field(default_factory=_none)
-    """… and refused. Empty for enhanced fan-out."""
+    """The times of throttled GetRecords calls. Enhanced fan-out makes no such calls."""
     surfaced_ms: Times = field(default_factory=_none)
-    """Throttles that got past boto3's retries."""
+    """The times of throttling errors that remained after boto3's retries."""
     invoked_ms: Times = field(default_factory=_none)
-    """Invocations of a mapping, in order, with …"""
+    """The times of a mapping's invocations, in order."""
     iterator_age_ms: Times = field(default_factory=_none)
-    """… the age of the batch's oldest record, and …"""
+    """The age of the oldest record in each invocation."""
     duration_ms: Times = field(default_factory=_none)
 
 
@@ -155,11 +158,11 @@ class Arrivals:
     scheduled_ms: Times
     sent_ms: Times
     written_ms: Times
-    """Never goes back: this is the order of the stream."""
+    """When each record was written. The times never decrease, and define the stream's order."""
     arrival_ms: Times
     """``ApproximateArrivalTimestamp``: whole milliseconds."""
     visible_ms: Times
-    """From when GetRecords returns the record."""
+    """When GetRecords can first return each record."""
     keys: NDArray[np.int64]
 
 
@@ -171,18 +174,18 @@ class ShardRun:
     """In the order of the readers."""
 
     def latency_ms(self, reading: Reading) -> Times:
-        """Arrival to receipt, by record."""
+        """Returns each record's time from arrival to receipt."""
         return reading.received_ms - self.arrivals.arrival_ms[: len(reading.received_ms)]
 
     def handled_ms(self, reading: Reading) -> Times:
-        """Arrival to the end of handling, by record."""
+        """Returns each record's time from arrival to the end of handling."""
         return reading.done_ms - self.arrivals.arrival_ms[: len(reading.done_ms)]
 
     def missing(self, reading: Reading) -> int:
         return len(self.arrivals.arrival_ms) - len(reading.received_ms)
 
     def per_minute(self, times_ms: Times) -> float:
-        """How many of ``times_ms`` fall into a minute of sending, on average."""
+        """Returns the average number of ``times_ms`` per minute while the load is being sent."""
         within = np.count_nonzero((times_ms >= 0) & (times_ms < self.load.seconds * 1000))
         return float(within) * 60.0 / self.load.seconds
 
@@ -215,8 +218,8 @@ def simulate_shard(
 
 
 def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arrivals:
-    """The same for every reader of the shard. Records are scheduled evenly spaced, or as a Poisson
-    process over the same time."""
+    """Generates the arrivals, which all readers share. Sends are evenly spaced, follow a Poisson
+    process, or use ``schedule_ms``."""
     count = round(load.rate_per_s * load.seconds)
     scheduled_ms = np.arange(count, dtype=np.float64) * 1000.0 / load.rate_per_s
     if load.schedule_ms is not None:
@@ -228,7 +231,8 @@ def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arri
     if delays.put_median_ms:
         put_ms += rng.lognormal(math.log(delays.put_median_ms), delays.put_sigma, count)
     sent_ms, seq = scheduled_ms, np.arange(count)
-    if load.producer == "one-by-one":  # late where the puts before took longer than the schedule
+    # A put starts late if the previous puts have overrun the schedule.
+    if load.producer == "one-by-one":
         before_ms = np.concatenate(([0.0], np.cumsum(put_ms)[:-1])) if count else put_ms
         sent_ms = np.maximum.accumulate(scheduled_ms - before_ms) + before_ms
     written_ms = sent_ms + put_ms
@@ -250,7 +254,7 @@ def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arri
 
 
 def _pushed_ms(reader: Reader, came: Arrivals, delays: Delays, rng: np.random.Generator) -> Times:
-    """When enhanced fan-out hands over a record: drawn, as nobody else's reading changes it."""
+    """Draws when enhanced fan-out delivers each record. Other readers do not affect this."""
     count = len(came.written_ms)
     delay_ms = np.full(count, float(delays.push_base_ms))
     if delays.push_spread_ms:
@@ -268,18 +272,20 @@ def _pushed_ms(reader: Reader, came: Arrivals, delays: Delays, rng: np.random.Ge
 
 
 class _Gate:
-    """The shard's read limits, shared by all readers. A call is refused while the bytes of earlier
-    answers are not paid for: an answer of 10 MiB holds up the next five seconds (GetRecords, API
-    Reference)."""
+    """The shard's read limits, which all pollers share.
+
+    Calls are throttled until the byte quota covers earlier responses. For example, a response of 10
+    MiB blocks reads for five seconds (GetRecords, API Reference).
+    """
 
     def __init__(self, limits: Limits, most_bytes: float) -> None:
-        """``most_bytes``: what all readers together can ever read."""
+        """``most_bytes`` is the total that all readers will read during the run."""
         self.calls = limits.get_records_limiter()
         rate = limits.read_bytes_per_s
         self._bytes = limiter(rate) if rate is not None and most_bytes > rate else None
 
     def take(self, now_ms: float) -> bool:
-        """Whether a call passes; one that does is charged."""
+        """Returns whether a call is allowed, and if so, charges it."""
         if self._bytes is not None and not self._bytes.allows(now_ms, 0.0):
             return False
         if not self.calls.allows(now_ms, 1.0):
@@ -293,10 +299,10 @@ class _Gate:
 
 
 class _Log:
-    """What one reader has read of the shard, and each call it made."""
+    """One reader's position in the shard and the history of its calls."""
 
     def __init__(self, visible_ms: Sequence[float], limit: int) -> None:
-        """``limit``: records that one answer holds at most."""
+        """``limit`` is the maximum number of records in a response."""
         self._visible_ms = visible_ms
         self._limit = limit
         self._ends = [0]
@@ -307,7 +313,7 @@ class _Log:
         self.quota_lowest: int | None = None
 
     def answer(self, now_ms: float, received_ms: float) -> int:
-        """How many records it has."""
+        """Records a successful call, and returns the number of records in its response."""
         start = self._ends[-1]
         end = bisect_right(self._visible_ms, now_ms, start)
         if end - start > self._limit:
@@ -322,12 +328,12 @@ class _Log:
         return self._ends[-1] == len(self._visible_ms)
 
     def behind(self, now_ms: float) -> bool:
-        """Whether a record is visible that the last answer left out."""
+        """Whether a visible record is still unread."""
         return not self.complete and self._visible_ms[self._ends[-1]] <= now_ms
 
     @property
     def ready_ms(self) -> Times:
-        """For every record that was read, when it was received."""
+        """The time at which each record was received."""
         return np.repeat(np.array(self._received_ms), np.diff(np.array(self._ends)))
 
 
@@ -338,8 +344,10 @@ def _read_in_turns(
     parameters: Parameters,
     seed: int,
 ) -> dict[str, _Log]:
-    """Runs everybody who calls GetRecords on the shard, until all have read everything: whoever is
-    due next acts, and says when it is due again."""
+    """Simulates the GetRecords readers until all of them have read every record.
+
+    Each reader is a generator that yields the time of its next call. The earliest one runs next.
+    """
     sharing = [reader for reader in readers if reader.shares_reads]
     limits, visible_ms = parameters.limits, came.visible_ms.tolist()
     gate = _Gate(limits, len(visible_ms) * load.record_bytes * len(sharing))
@@ -378,8 +386,8 @@ def _loop_polls(
     record_bytes: int,
     random: Random,
 ) -> Iterator[float]:
-    """A loop on boto3: GetRecords with standard retries, then a pause. Yields when the next call
-    reaches the service; half of its round trip comes before and half after."""
+    """Simulates a boto3 loop that calls GetRecords with standard retries and then pauses. Yields
+    the time at which each call reaches the service, halfway through its round trip."""
     delays, uniform = parameters.delays, random.random
     client = RetryingClient(parameters.retries, uniform)
     log.quota_lowest = client.quota
@@ -413,10 +421,10 @@ def _mapping_polls(
     record_bytes: int,
     random: Random,
 ) -> Iterator[float]:
-    """The polls of a standard event source mapping.
+    """Simulates the polls of a standard event source mapping.
 
-    Alone on a shard it counts against the calls and is never refused: the published run shows no
-    sign of a refused poll. Several on one shard must share, and then a poll can be refused.
+    A shard's only mapping counts toward the call limit but is never throttled, because the
+    published measurement shows no throttled poll. Several mappings on one shard can be throttled.
     """
     delay_ms = (parameters.delays.get_records_low_ms + parameters.delays.get_records_high_ms) / 4.0
     while True:
@@ -435,7 +443,7 @@ def _mapping_polls(
 
 
 def records_per_batch(batch_size: int, record_bytes: int) -> int:
-    """The batch size, or what 6 MB of event hold if that is less; at least 1."""
+    """Returns the batch size, reduced to fit a 6 MB event, but at least 1."""
     return max(1, min(batch_size, MAX_EVENT_BYTES // event_bytes(record_bytes)))
 
 
@@ -452,8 +460,8 @@ def _invoked(
     parameters: Parameters,
     rng: np.random.Generator,
 ) -> Reading:
-    """Batches of a mapping, in as many lanes as ParallelizationFactor says. Reading goes on
-    meanwhile, so a slow handler makes records wait here and nowhere else."""
+    """Simulates a mapping's invocations in ParallelizationFactor lanes. Reading continues in the
+    meantime, so a slow handler delays records only at this stage."""
     before_ms = parameters.polling.before_invoke_s * 1000.0 if reader.shares_reads else 0.0
     most = records_per_batch(reader.batch_size, load.record_bytes)
     count = len(ready_ms)
@@ -491,7 +499,7 @@ def _looped(
     parameters: Parameters,
     rng: np.random.Generator,
 ) -> Reading:
-    """A process on boto3 handles one record after the other, or ``workers`` at once by key."""
+    """Simulates a boto3 process that handles up to ``workers`` keys concurrently."""
     done_ms = ready_ms
     if reader.handler_ms:
         done_ms = np.empty(len(ready_ms))
@@ -509,7 +517,8 @@ def _looped(
 def _lanes(
     lanes: int, load: ShardLoad, came: Arrivals, count: int, rng: np.random.Generator
 ) -> Iterator[NDArray[np.int64]]:
-    """The records of each: a key is always in the same one, drawn once, as a hash would."""
+    """Yields the record indexes of each lane. Each key is assigned to one random lane, as a hash
+    function would assign it."""
     if lanes == 1:
         yield np.arange(count)
         return
@@ -520,8 +529,11 @@ def _lanes(
 def _batches(
     ready_ms: list[float], reader: Reader, most: int, before_ms: float, parameters: Parameters
 ) -> Times:
-    """Of one lane, which has one batch at a time: the place of its first record, when the function
-    receives it, and when it is done. Workers share a batch evenly."""
+    """Forms the batches of one lane, which runs one batch at a time.
+
+    Each row has the index of the batch's first record, the time at which the function receives it,
+    and the time at which it completes. The workers share a batch evenly.
+    """
     count, window_ms = len(ready_ms), reader.window_ms
     made: list[tuple[float, float, float]] = []
     position, free_ms = 0, float("-inf")

@@ -1,5 +1,5 @@
-"""List prices by region, dated, from one table that a file of the user's can replace. Nothing is
-guessed: what is not in the table stays unknown."""
+"""Dated list prices by Region, from a built-in table or the user's file. A price that is not in the
+table is reported as unknown, and is never estimated."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ITEMS = {
     "advantage_retention_per_gb_month": ("Advantage retention", "GB-months", 1),
     "queue_requests_per_million": ("queue requests", "requests", 1e6),
 }
-"""By the name of its price, all in USD: what is billed, its unit, and how many the price is for."""
+"""Maps each price name to the billed item, its unit, and the number of units per USD price."""
 GB, PUT_UNIT_BYTES = 1024.0**3, 25 * 1024
 
 
@@ -56,7 +56,7 @@ class CostItem:
     quantity: float
     unit: str
     usd: float | None
-    """None: its price is not in the table."""
+    """None if the price is not in the table."""
     per: float
     """The number of units that the price applies to."""
     price: Price | None
@@ -72,7 +72,7 @@ class Cost:
 
     @property
     def unknown(self) -> list[str]:
-        """Items that the sum lacks."""
+        """The names of the items that ``known_usd`` omits because they have no price."""
         return [item.name for item in self.items if item.usd is None]
 
     def __str__(self) -> str:
@@ -137,8 +137,8 @@ def read_prices(region: str, path: Path | None = None) -> RegionPrices:
 
 
 def run_cost(experiment: Experiment, prices: RegionPrices) -> Cost:
-    """Of a run on AWS, at most: with an invocation for each record. The deployed stacks themselves,
-    logs and metrics come on top."""
+    """Estimates the maximum cost of a run on AWS, assuming one invocation per record. It excludes
+    the deployed stack's fixed costs, logs and metrics."""
     records, shards = experiment.record_count, experiment.shards
     record_bytes = max(100, experiment.load.record_bytes)
     kinds = [consumer.kind for _, consumer in experiment.labels()]

@@ -1,4 +1,5 @@
-"""The model against the published measurement: fitted to Round 1, it has to predict Round 2."""
+"""Validates the model against the published measurement. The model is fitted to Round 1, and must
+predict Round 2."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ from shardlane_lab.predict.model import (
 from shardlane_lab.predict.seeds import MapSeeds, round_inputs
 
 STATISTICS = {"p50": "p50", "p90": "p90", "p99": "p99", "max": "maximum"}
-"""As published, and as ``Distribution`` has them."""
+"""Maps the published names of the statistics to the attributes of ``Distribution``."""
 
 BOUNDS: Mapping[Kind, Mapping[str, float]] = {
     "lambda-efo": {"p50": 0.05, "p90": 0.05, "p99": 0.10},
@@ -31,9 +32,10 @@ BOUNDS: Mapping[Kind, Mapping[str, float]] = {
     "lambda-standard": {"p50": 0.10, "p90": 0.10},
     "boto3-get-records": {"p50": 0.15, "p90": 0.20, "p99": 0.20, "max": 0.30},
 }
-"""Largest relative deviation of the median over seeds. Pollers: of Round 2, with H1."""
+"""The allowed relative deviation of the median across seeds. The bounds for pollers apply only to
+Round 2 with H1."""
 SURFACED_FACTOR = 2.0
-"""Surfaced throttles of Round 2, all pollers together, with H1: within this factor."""
+"""The factor by which the pollers' total throttling errors can deviate in Round 2 with H1."""
 
 NOT_GATED = (
     "Fan-out maximums depend on one or two records in 3,000.",
@@ -42,26 +44,26 @@ NOT_GATED = (
     "The throttling errors of a single poller depend on when its retry quota runs out.",
     "The published 383 successful reads per minute exceed the limit of 5 per second.",
 )
-"""What is shown but proves nothing either way."""
+"""The reasons why some figures are shown but not checked."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compared:
-    """One figure over all seeds beside the published one (or the published range)."""
+    """A simulated figure across all seeds, compared with the published value or range."""
 
     round: str
     calibration: str
     label: str
     name: str
-    """``p50`` …, or what is counted."""
+    """A statistic such as ``p50``, or the name of a count."""
     median: float
     low: float
     high: float
-    """5th and 95th percentile over the seeds."""
+    """``low`` and ``high`` are the 5th and 95th percentiles across the seeds."""
     published: tuple[float, float]
-    """Lowest and highest; the same twice where one value was published."""
+    """The published range. Its ends are equal if a single value was published."""
     allowed: tuple[float, float] | None
-    """Between these the median has to be; None: shown, not gated."""
+    """The accepted range of the median, or None if the figure is not checked."""
 
     @property
     def ratio(self) -> float | None:
@@ -77,7 +79,7 @@ class Compared:
 def validate(
     seeds: int, on_progress: Callable[[float], None] = lambda _: None, map_seeds: MapSeeds = map
 ) -> list[Compared]:
-    """``on_progress`` is told the share that is done."""
+    """``on_progress`` is called with the completed fraction."""
     cells: list[Compared] = []
     pairs = [(name, calibration) for calibration in CALIBRATIONS for name in ("1", "2")]
     for done, (name, calibration) in enumerate(pairs):
@@ -116,7 +118,7 @@ def _cells(
 
 
 _Figure = tuple[str, str, list[float], tuple[float, float], tuple[float, float] | None]
-"""Label, name, a value a run, published, allowed."""
+"""A label, a name, each run's value, the published range and the accepted range."""
 
 
 def _latencies(
@@ -126,8 +128,8 @@ def _latencies(
     *,
     predicted: bool,
 ) -> Iterator[_Figure]:
-    """The model cannot tell readers of one kind apart, so the published one is compared with all of
-    them: three pollers are three times as many runs."""
+    """Yields the latency figures. Readers of one kind are interchangeable in the model, so each
+    published reader is compared with all of them. Three pollers thus triple the sample size."""
     of_kind = {
         kind: [
             distribution(run.latency_ms(reading).tolist())
@@ -202,7 +204,7 @@ def as_json(cells: Sequence[Compared], seeds: int, scores: Sequence[Mapping[str,
 
 
 def as_text(cells: Sequence[Compared], seeds: int) -> str:
-    """For a terminal, 100 columns wide."""
+    """Formats the results for a terminal with 100 columns."""
     lines = [f"Simulated values are medians of {counted(seeds, 'run')}.", FAN_OUT_NOTE, ""]
     for (round_, calibration), group in groupby(cells, lambda cell: (cell.round, cell.calibration)):
         lines += [

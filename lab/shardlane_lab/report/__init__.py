@@ -1,7 +1,7 @@
-"""The latency report: run folders in; text, Markdown, JSON or one HTML page out.
+"""Turns run folders into a report as text, Markdown, JSON or one HTML page.
 
-``figures`` computes everything once; ``text``, ``as_json`` and ``page`` each write it down. A
-folder may hold a poison comparison instead of a run; it comes last.
+``figures`` computes all values once, and ``text``, ``as_json`` and ``page`` format them. One folder
+can contain a poison comparison instead of a run.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from shardlane_lab.report.poison import PoisonFigures, holds_poison, read_poison
 
 
 def read_figures(folders: Sequence[Path]) -> tuple[list[RunFigures], PoisonFigures | None]:
-    """Of every run, and of the poison comparison if a folder holds one.
+    """Returns the figures of each run, and those of the poison comparison if there is one.
 
-    Raises ``FileNotFoundError`` for a folder with neither, ``ValueError`` for a damaged one, for
-    two comparisons and for no folder at all. A run that was stopped is no error.
+    Raises ``FileNotFoundError`` for a folder that contains neither. Raises ``ValueError`` for a
+    damaged folder, two comparisons or an empty list. A run that was stopped early is accepted.
     """
     if not folders:
         raise ValueError("a report requires at least one run folder")
@@ -32,7 +32,7 @@ def read_figures(folders: Sequence[Path]) -> tuple[list[RunFigures], PoisonFigur
 
 def write_page(out: Path, runs: Sequence[RunFigures], poison: PoisonFigures | None = None) -> None:
     """Writes one self-contained HTML page."""
-    # Here, because it loads matplotlib: no other command should pay seconds for that.
+    # This import loads matplotlib, which takes seconds that other commands should not spend.
     from shardlane_lab.report.page import page_report
 
     page = page_report(runs, poison)

@@ -1,4 +1,4 @@
-"""The report for programs: every figure with its basis, published value and ratio."""
+"""The report as JSON, with each figure's basis, published value and ratio."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shardlane_lab.report.poison import PoisonFigures, poison_finding
 from shardlane_lab.report.words import delivery, fan_out_notes, finding, notes, short_names
 
 SCHEMA = 2
-"""Raised when a name changes its meaning or goes; new names do not raise it."""
+"""Incremented when a field is removed or changes its meaning, but not when one is added."""
 
 OMITTED = {"samples", "looks", "source", "dots", "poison_dots"}
 
@@ -38,8 +38,8 @@ def json_report(
 
 
 def _plain(value: Any) -> Any:
-    """Rounded: a double holds epoch milliseconds to a quarter of a microsecond, the rest is
-    noise."""
+    """Converts a value to JSON types. Floats are rounded to a microsecond, because epoch
+    milliseconds are not precise beyond that."""
     if is_dataclass(value):
         names = (field.name for field in fields(value))
         return {name: _plain(getattr(value, name)) for name in names if name not in OMITTED}

@@ -1,9 +1,14 @@
-"""Every figure that a report shows, computed once, as plain values. Times are milliseconds.
+"""Computes every figure of a report once, as plain values. Times are in milliseconds.
 
-Each figure says where it comes from. ``measured``: on AWS. ``calibrated``: drawn from the published
-distribution (enhanced fan-out's push, the way to the service, the rare long waits of a standard
-mapping), so agreement proves nothing. ``predicted``: came out of a mechanism (polling, throttling,
-batching), so agreement means something. ``local``: without the published delays.
+Each figure has a basis, which states where it comes from:
+
+- ``measured``: it was measured on AWS.
+- ``calibrated``: it is drawn from the published distribution, so agreement with that proves
+  nothing. This applies to the fan-out delay, the put delay and a standard mapping's rare long
+  waits.
+- ``predicted``: it results from simulated polling, throttling or batching, so agreement supports
+  the model.
+- ``local``: the run did not use the published delays.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ from shardlane_lab.metric import Dimensions, Distribution, MinuteStatistic, dime
 
 Basis = Literal["measured", "calibrated", "predicted", "local"]
 STATISTICS = ("p50", "p90", "p99", "max", "min")
-"""In the order in which they matter."""
+"""The reported statistics, most important first."""
 FAN_OUT: frozenset[Kind] = frozenset({"lambda-efo", "boto3-efo", "shardlane-efo"})
 THROTTLED = "Throttled GetRecords"
 
@@ -30,47 +35,48 @@ class Figure:
     basis: Basis | None = None
     published: float | None = None
     ratio: float | None = None
-    """Run over published; None where the two cannot be compared."""
+    """The value divided by the published value, or None if they are not comparable."""
     comparable: bool = True
 
 
 Statistics = Mapping[str, Figure]
-"""By ``STATISTICS``."""
+"""A figure for each name in ``STATISTICS``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerFigures:
-    """Percentiles are of first deliveries, each record of the stream once."""
+    """The figures of one consumer. Percentiles count only the first delivery of each record."""
 
     label: str
     kind: Kind
     received: Figure
     missing: Figure
     duplicates: Figure
-    """Deliveries of a record that had come before."""
+    """Repeated deliveries of the same stream record."""
     sent_twice: int
-    """Second copies that the producer's resends put into the stream."""
+    """Additional copies that the producer's retries wrote to the stream."""
     surfaced_throttles: Figure | None
-    """Of bare pollers: throttling errors past the SDK's retries."""
+    """A boto3 poller's throttling errors that remained after the SDK's retries."""
     latency: Statistics
-    """Arrival in the service to receipt."""
+    """The time from arrival in Kinesis to receipt."""
     send_to_receive: Statistics
-    """Without the first record, which pays for connections and cold caches …"""
+    """The time from send to receipt. It excludes the first record, which includes connection setup
+    and cold caches."""
     first_send_to_receive_ms: float | None
     batches: Mapping[int, Figure]
-    """Share of the records that came in batches of each size."""
+    """The fraction of records that arrived in batches of each size."""
     largest_batch: Figure
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MinuteFigures:
-    """One of CloudWatch's figures, minute by minute from the first scheduled send."""
+    """A CloudWatch metric for each minute since the first scheduled send."""
 
     name: str
     values: tuple[float | None, ...]
     mean: Figure
-    """Over the whole minutes; its published value is the middle of the published range. Counts of a
-    run under a minute are scaled up to one."""
+    """The mean of the complete minutes, compared with the middle of the published range. The counts
+    of a run shorter than a minute are scaled up to one minute."""
     published: Range | None
 
 
@@ -86,7 +92,7 @@ class SubscriptionFigures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GaugeFigures:
-    """How a long-running consumer was doing, looked at about once a second."""
+    """A summary of a worker's state, which is sampled about once per second."""
 
     label: str
     channel_depth_max: int
@@ -101,17 +107,17 @@ class RunFigures:
     published: PublishedRound | None
     consumers: tuple[ConsumerFigures, ...]
     by_kind: Mapping[Kind, Distribution]
-    """Arrival to receipt, all consumers of a kind together."""
+    """The time from arrival to receipt, pooled across the consumers of each kind."""
     shards: int
     send_to_arrival: Statistics
     first_send_to_arrival: Figure
     minutes: tuple[MinuteFigures, ...]
-    """None in a run without metrics."""
+    """Empty if the run has no metrics."""
     whole_minutes: int
     subscriptions: tuple[SubscriptionFigures, ...]
     gauges: tuple[GaugeFigures, ...]
     strangers: Mapping[str, int]
-    """Samples under labels that the run record does not name, which no figure counts."""
+    """The sample counts of labels that ``run.json`` does not list. All figures exclude them."""
     samples: Mapping[str, Sequence[Sample]]
     """First deliveries by label, in the order of receipt, for plots."""
     looks: Mapping[str, Sequence[Gauge]]
@@ -160,14 +166,15 @@ def beside(
     *,
     comparable: bool = True,
 ) -> Figure:
-    """``comparable`` is False for counts of a run that did not last as long as the published."""
+    """Pairs a value with the published one. ``comparable`` is False for a count from a run of a
+    different duration."""
     known = value is not None and published and comparable
     ratio = value / published if known else None  # type: ignore[operator]
     return Figure(value, None if value is None else basis, published, ratio, comparable)
 
 
 def basis_of(record: RunRecord, *, drawn: bool = False) -> Basis:
-    """``drawn``: whether the local service draws the delay from the published distribution."""
+    """``drawn`` is whether the local service draws this delay from the published distribution."""
     if record.target == "aws":
         return "measured"
     if record.environment.get("delays") != "measured":
@@ -176,8 +183,8 @@ def basis_of(record: RunRecord, *, drawn: bool = False) -> Basis:
 
 
 def first_deliveries(deliveries: Iterable[Sample]) -> tuple[Sample, ...]:
-    """Each record of the stream once. A sequence number is unique within its shard; samples without
-    one (older runs) are told apart by their arrival."""
+    """Returns the first delivery of each stream record, identified by shard and sequence number.
+    Older runs have no sequence numbers, so their records are identified by ``seq`` and arrival."""
     first: dict[object, Sample] = {}
     for each in deliveries:
         number = each.sequence_number
@@ -211,7 +218,8 @@ def _consumer(
         label=label,
         kind=consumer.kind,
         received=count(len(samples), published.records),
-        # More than were sent: a put that failed for the producer was stored all the same.
+        # A put can be stored although it failed for the producer, so more can arrive than were
+        # sent.
         missing=count(max(0, record.sent - len(seqs)), published.missing),
         duplicates=count(deliveries - len(samples), published.duplicates),
         sent_twice=len(samples) - len(seqs),
@@ -250,7 +258,7 @@ def _consumer(
 def _statistics(
     record: RunRecord, kind: Kind | None, values: Iterable[float], published: Mapping[str, float]
 ) -> Statistics:
-    """``kind`` None: the way to the service."""
+    """A ``kind`` of None means that the values are the times from send to arrival."""
     found = distribution(values)
     drawn = kind is None or kind in FAN_OUT
     return {
@@ -280,8 +288,8 @@ def _by_kind(
 def _sending(
     record: RunRecord, samples: Mapping[str, Sequence[Sample]], published: PublishedRound
 ) -> dict[str, Any]:
-    """A record counts once, whoever received it. Connection set-up is nowhere drawn or modelled:
-    off AWS it is this machine's own."""
+    """Computes the time from send to arrival, counting each record once. Connection setup is not
+    modeled, so outside AWS the first record's time describes only this machine."""
     ways = {
         (each.seq, each.arrival_ms): each.send_to_arrival_ms
         for received in samples.values()
@@ -306,7 +314,7 @@ def _sending(
 
 
 def lasted_s(run: Run) -> float:
-    """A run that was stopped lasted until its last sample."""
+    """Returns the run's duration. A run that was stopped ends with its last sample."""
     seconds = run.record.seconds
     return seconds if run.record.complete else min(seconds, _last_receipt_s(run))
 
@@ -324,7 +332,7 @@ def minute_scale(run: Run) -> float:
 
 
 def _minutes(run: Run, published: PublishedRound, whole: int) -> Iterable[MinuteFigures]:
-    """Names and dimensions are CloudWatch's."""
+    """Yields the per-minute figures from the stream's and the functions' CloudWatch metrics."""
     record = run.record
     stream = dimensions(StreamName=record.stream)
     count = max(whole, 1 + max(row.minute for row in run.statistics))
@@ -370,7 +378,7 @@ def _over_minutes(
 
 
 def _subscriptions(run: Run, published: PublishedRound) -> Iterable[SubscriptionFigures]:
-    """Of each consumer that is registered with the stream."""
+    """Yields the figures of each enhanced fan-out consumer."""
     mechanism = basis_of(run.record)
     for consumer in run.record.consumers:
         if consumer.efo_consumer is None:

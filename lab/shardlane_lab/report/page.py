@@ -1,5 +1,5 @@
-"""The report as one HTML page: the finding first, then tables and plots; nothing is loaded and no
-script runs. ``page.html`` lays out what is put together here."""
+"""The report as one HTML page without scripts or external resources. This module prepares the
+values, and ``page.html`` lays them out."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from shardlane_lab.report.words import (
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """A plot under its name."""
+    """A plot with its title and caption."""
 
     name: str
     caption: str
@@ -65,7 +65,7 @@ class Panel:
 
 
 def template(name: str) -> Callable[..., str]:
-    """Of a page in the style that all pages share."""
+    """Returns the render function of a page template. All templates share one style."""
     environment = Environment(
         loader=PackageLoader("shardlane_lab.report", "."),
         autoescape=True,
@@ -114,7 +114,7 @@ def _poison(figures: PoisonFigures) -> Mapping[str, Any]:
 
 
 def _plots(runs: Sequence[RunFigures]) -> Mapping[str, Sequence[Sequence[Panel]]]:
-    """By section, then by run; sections without any are left out."""
+    """Returns the panels by section and then by run, omitting empty sections."""
     span = latency_span(_latencies(runs))
     drawn = {
         "distribution": lambda run, name: _distribution(run, span, name),
@@ -131,7 +131,7 @@ def _plots(runs: Sequence[RunFigures]) -> Mapping[str, Sequence[Sequence[Panel]]
 
 
 def _latencies(runs: Sequence[RunFigures]) -> Iterable[float]:
-    """With the published percentiles, which stand on the same axis."""
+    """Yields every latency that the shared axis must include, also the published percentiles."""
     for run in runs:
         for samples in run.samples.values():
             yield from (each.arrival_to_receive_ms for each in samples)
@@ -210,7 +210,7 @@ def _set_up(run: RunFigures) -> Sequence[tuple[str, str]]:
 
 
 def _rows(values: Mapping[str, Any]) -> Iterable[tuple[str, str]]:
-    """One for each value; a table of values gets one for each of its own."""
+    """Yields a row for each value, and for each entry of a nested table."""
     for name, value in values.items():
         if isinstance(value, Mapping):
             for key, each in value.items():

@@ -1,8 +1,8 @@
-"""Plots as SVG inside a page: they take the page's own colours and font, in light and in dark.
+"""Draws inline SVG plots that use the page's colors and font, in light and dark mode.
 
-matplotlib draws with stand-in colours, and CSS variables take their place, so that one drawing
-serves both modes. The kinds of consumers differ for people with normal and with colour-blind vision
-(a test holds their distances); consumers of one kind differ by their dashes.
+matplotlib draws with placeholder colors, which are then replaced with CSS variables, so one drawing
+serves both modes. Each kind of consumer has a color that is also distinguishable with color
+blindness, which a test checks. Consumers of the same kind have different dashes.
 """
 
 from __future__ import annotations
@@ -28,18 +28,19 @@ from shardlane_lab.experiment.record import ConsumerRecord, Kind
 from shardlane_lab.report.figures import MinuteFigures, RunFigures
 
 PANEL = (290.0, 165.0)
-"""Sizes are pixels at scale 1."""
+"""The width and height of a small plot, in pixels at scale 1."""
 FLOOR_MS = 0.1
-"""A logarithm has no place for 0 and less; what is smaller is drawn here."""
+"""Smaller values are drawn at this one, because a logarithmic axis cannot show zero."""
 MOST_DOTS = 2_000
-"""Of one plot. Beyond that the slowest hundredth is drawn whole and the rest thinned by chance."""
+"""The maximum number of dots in a plot. Above it, the slowest 1% are kept and the rest are
+sampled."""
 
 Dot = tuple[float, float]
-"""When, in the unit of the axis; and a latency in ms."""
+"""A time in the unit of the axis, and a latency in milliseconds."""
 
 
 class Colour(NamedTuple):
-    """``stand_in`` is drawn, ``variable`` is what it becomes."""
+    """A color that matplotlib draws as ``stand_in``, which is then replaced with ``variable``."""
 
     variable: str
     stand_in: str
@@ -53,7 +54,7 @@ MUTED = Colour("--muted", "#00fe02", "#59626b", "#9aa4ae")
 RULE = Colour("--rule", "#00fe03", "#dcdfe2", "#30363d")
 WASH = Colour("--wash", "#00fe04", "#f3f4f4", "#1c2025")
 ALARM = Colour("--alarm", "#00fe30", "#b42318", "#ff8a80")
-"""Thresholds, and records of the poison key."""
+"""The color of alarm thresholds and of the poison key's records."""
 
 KINDS: Mapping[Kind, Colour] = {
     "lambda-standard": Colour("--lambda-standard", "#00fe10", "#a32a9b", "#f0a0de"),
@@ -69,7 +70,7 @@ SERIES = (
     Colour("--series-3", "#00fe22", "#128a5c", "#38d89b"),
     Colour("--series-4", "#00fe23", "#a32a9b", "#f0a0de"),
 )
-"""Of lines that are no consumers, in their order."""
+"""The colors, in order, of lines that do not represent consumers."""
 COLOURS = (PAPER, INK, MUTED, RULE, WASH, ALARM, *KINDS.values(), *SERIES)
 COLOUR_STYLE = (
     f":root {{ {' '.join(f'{each.variable}: {each.light};' for each in COLOURS)} }}\n"
@@ -82,7 +83,7 @@ _DASHES: tuple[tuple[float, ...], ...] = ((), (6, 2.5), (2, 2), (8, 2.5, 2, 2.5)
 
 @dataclass(frozen=True, slots=True)
 class Stroke:
-    """How a line is drawn, in plots and in their keys alike."""
+    """The style of a line, in both a plot and its legend."""
 
     colour: Colour
     dash: tuple[float, ...]
@@ -94,7 +95,7 @@ class Stroke:
 
 
 def strokes(consumers: Iterable[ConsumerRecord]) -> Mapping[str, Stroke]:
-    """By label. From the fifth consumer of a kind on, dashes repeat."""
+    """Returns a stroke for each label. Dash patterns repeat after four consumers of a kind."""
     found: dict[str, Stroke] = {}
     for consumer in consumers:
         colour = KINDS[consumer.kind]
@@ -104,7 +105,7 @@ def strokes(consumers: Iterable[ConsumerRecord]) -> Mapping[str, Stroke]:
 
 
 def series_stroke(place: int) -> Stroke:
-    """Of the line at ``place`` of a plot: when the colours are used up, the dashes change."""
+    """Returns the stroke of a plot's line by index. The dashes change when the colors run out."""
     dashes, colour = divmod(place, len(SERIES))
     return Stroke(SERIES[colour], _DASHES[dashes % len(_DASHES)])
 
@@ -112,7 +113,7 @@ def series_stroke(place: int) -> Stroke:
 # --- from matplotlib to the page --------------------------------------------------------------
 
 _STYLE: Any = {
-    "svg.fonttype": "none",  # text stays text: the page's font, and readable by a screen reader
+    "svg.fonttype": "none",  # Keep text as text, for the page's font and for screen readers.
     "font.size": 11,
     "axes.facecolor": "none",
     "axes.edgecolor": RULE.stand_in,
@@ -131,13 +132,14 @@ _STYLE: Any = {
     "ytick.labelcolor": MUTED.stand_in,
 }
 styled = partial(style.context, _STYLE, after_reset=True)
-"""Nothing of the process's own settings plays a part."""
+"""Applies the report's style, and ignores the user's matplotlib settings."""
 
 
 def blank(
     size: tuple[float, float], *, left: float = 46, right: float = 14, bottom: float = 36
 ) -> tuple[Figure, Axes]:
-    """Margins are fixed, so that plots of one size line up whatever their labels are."""
+    """Creates a figure with fixed margins, so that plots of one size align whatever their
+    labels."""
     width, height = size
     figure = Figure(figsize=(width / 72, height / 72), facecolor="none")
     inner = ((width - left - right) / width, (height - 8 - bottom) / height)
@@ -145,8 +147,8 @@ def blank(
 
 
 def svg(figure: Figure, name: str, label: str) -> str:
-    """``name`` is unique in the page; ``label`` says what is to be seen, for those who do not see
-    it."""
+    """Renders a figure as inline SVG. ``name`` must be unique in the page, and ``label`` describes
+    the plot for screen readers."""
     written = io.StringIO()
     nothing: Any = dict.fromkeys(("Date", "Creator", "Format", "Type"))
     with style.context({"svg.hashsalt": name}):
@@ -157,7 +159,8 @@ def svg(figure: Figure, name: str, label: str) -> str:
     text = re.sub(
         r"^.*?<svg[^>]*>|<style.*?</style>|<metadata>.*?</metadata>", "", text, flags=re.S
     )
-    text = re.sub(r' id="[a-zA-Z.0-9]+_\d+"', "", text)  # the others are unique and referred to
+    # Remove the generic IDs. The others are unique and are referenced.
+    text = re.sub(r' id="[a-zA-Z.0-9]+_\d+"', "", text)
     text = re.sub(r"font-family: [^;\"]+;? ?|font: ([\d.]+px) [^;\"]+", _font_size, text)
     text = re.sub(r"\d+\.\d{3,}", lambda number: f"{float(number[0]):.1f}", text)
     text = re.sub(r"M (\S+ \S+) \nL \1 \n", r"M\1h0", text).replace("xlink:href", "href")
@@ -174,12 +177,12 @@ def _font_size(found: re.Match[str]) -> str:
 
 
 def latency_text(value_ms: float, _: object = None) -> str:
-    """``10 ms``, ``1 s``."""
+    """Formats a latency, such as ``10 ms`` or ``1 s``."""
     return f"{value_ms / 1000:g} s" if value_ms >= 1000 else f"{value_ms:g} ms"
 
 
 def latency_span(latencies_ms: Iterable[float]) -> tuple[float, float]:
-    """From a power of ten on, so that plots of several runs compare."""
+    """Returns an axis range that starts at a power of ten, so that runs are easy to compare."""
     values = [max(FLOOR_MS, each) for each in latencies_ms] or [1.0, 1000.0]
     low = 10.0 ** np.floor(np.log10(min(values)))
     return float(low), max(1.1 * max(values), 2 * low)
@@ -194,7 +197,7 @@ def log_axis(axes: Axes, which: str, span: tuple[float, float]) -> None:
 
 
 def _time_axis(axes: Axes, seconds: float) -> float:
-    """The seconds of one unit of the axis."""
+    """Configures the x-axis in seconds or minutes, and returns the seconds per unit."""
     unit_s = 60.0 if seconds >= 120 else 1.0
     axes.set_xlim(0, seconds / unit_s)
     axes.set_xlabel("minutes" if unit_s > 1 else "seconds")
@@ -204,19 +207,19 @@ def _time_axis(axes: Axes, seconds: float) -> float:
 def draw_dots(
     axes: Axes, dots: Sequence[Dot], colour: Colour, width: float, alpha: float = 0.65
 ) -> None:
-    """One path of strokes without length, which a round cap makes dots: a tenth of the bytes of a
-    marker each."""
+    """Draws the dots as one path of zero-length strokes with round caps. This takes a tenth of the
+    bytes of individual markers."""
     path = Path(
         [(at, max(FLOOR_MS, ms)) for at, ms in dots for _ in ("move", "line")],
         [Path.MOVETO, Path.LINETO] * len(dots),
     )
-    path.should_simplify = False  # it would drop them
+    path.should_simplify = False  # Simplification would remove zero-length strokes.
     look: Any = {"edgecolor": colour.stand_in, "linewidth": width, "capstyle": "round"}
     axes.add_artist(PathPatch(path, fill=False, alpha=alpha, **look))
 
 
 def _rings(axes: Axes, points: Sequence[tuple[float, float]], colour: Colour) -> None:
-    """Published values."""
+    """Marks published values with rings."""
     look: Any = {"facecolors": PAPER.stand_in, "edgecolors": colour.stand_in, "linewidths": 1.6}
     axes.scatter([x for x, _ in points], [y for _, y in points], s=45, zorder=3, **look)
 
@@ -226,7 +229,8 @@ def _rings(axes: Axes, points: Sequence[tuple[float, float]], colour: Colour) ->
 
 @styled()
 def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> str:
-    """How many of each consumer's records came within which time; both tails get room."""
+    """Plots each consumer's cumulative latency distribution, with a scale that expands both
+    tails."""
     figure, axes = blank((440, 330))
     axes.grid(True, axis="x")
     log_axis(axes, "x", span)
@@ -249,10 +253,10 @@ def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> 
 
 
 def curve(ordered: Sequence[float]) -> list[tuple[float, float]]:
-    """At most 240 points of the exact distribution, evenly spaced where it is drawn. Rank r of n
-    stands at (r - ½) / n, so that the first and the last have a place too."""
+    """Returns up to 240 points of the exact distribution, evenly spaced on the logit axis. Rank r
+    of n is placed at (r - ½) / n, so that the first and last ranks are finite."""
     count = len(ordered)
-    end = np.log(2 * count - 1)  # the logit of the last rank's place
+    end = np.log(2 * count - 1)  # The logit of the last rank's position.
     places = 1 / (1 + np.exp(-np.linspace(-end, end, 240)))
     ranks = np.unique(np.rint(places * count + 0.5).astype(int).clip(1, count)).tolist()
     return [(max(FLOOR_MS, ordered[rank - 1]), (rank - 0.5) / count) for rank in ranks]
@@ -262,7 +266,7 @@ def curve(ordered: Sequence[float]) -> list[tuple[float, float]]:
 def time_plot(
     dots: Sequence[Dot], colour: Colour, seconds: float, span: tuple[float, float], name: str
 ) -> str:
-    """Every record of one consumer: when it arrived (seconds), and how long it then took."""
+    """Plots the latency of each record of one consumer against its arrival time in seconds."""
     figure, axes = blank(PANEL)
     unit_s = _time_axis(axes, max(seconds, *(at_s for at_s, _ in dots)))
     log_axis(axes, "y", span)
@@ -272,7 +276,7 @@ def time_plot(
 
 
 def thinned(dots: Sequence[Dot]) -> list[Dot]:
-    """All dots, or ``MOST_DOTS`` of them; always the same ones."""
+    """Returns at most ``MOST_DOTS`` dots. The selection is deterministic."""
     if len(dots) <= MOST_DOTS:
         return list(dots)
     by_latency = sorted(dots, key=lambda dot: dot[1])
@@ -285,7 +289,7 @@ def thinned(dots: Sequence[Dot]) -> list[Dot]:
 def batch_plot(
     shares: Mapping[int, float], published: Mapping[int, float], colour: Colour, name: str
 ) -> str:
-    """Which part of the records came in batches of which size; rings are published."""
+    """Plots the percentage of records by batch size, with rings for the published values."""
     figure, axes = blank(PANEL)
     axes.bar(list(shares), [100 * each for each in shares.values()], 0.7, color=colour.stand_in)
     _rings(axes, [(size, 100 * share) for size, share in published.items()], INK)
@@ -297,8 +301,8 @@ def batch_plot(
 
 @styled()
 def minute_plot(shown: MinuteFigures, whole: int, top: float, colour: Colour, name: str) -> str:
-    """Over the band of the published minutes; minutes that were not whole are pale. ``top`` ends
-    the axis, so that several runs compare."""
+    """Plots a bar per minute over a band that shows the published range. Partial minutes are pale.
+    ``top`` is the axis maximum, which runs share so that they can be compared."""
     figure, axes = blank(PANEL)
     if shown.published:
         axes.axhspan(*shown.published, color=MUTED.stand_in, alpha=0.22, linewidth=0, zorder=0)
@@ -323,7 +327,7 @@ def gauge_plot(
     name: str,
     label: str,
 ) -> str:
-    """A value of a consumer over the seconds of the run."""
+    """Plots one of a worker's gauges over the time of the run."""
     figure, axes = blank(PANEL)
     unit_s = _time_axis(axes, max(seconds, points[-1][0]))
     at, values = [at_s / unit_s for at_s, _ in points], [value for _, value in points]

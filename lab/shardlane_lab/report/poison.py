@@ -24,21 +24,21 @@ from shardlane_lab.report.tables import Group, Table, cells
 from shardlane_lab.report.words import count_text, duration_text, ms_text
 
 POISON = "poison.json"
-"""In a folder of its own, as a run is."""
+"""The comparison's file. Like a run, a comparison has its own folder."""
 
 SCHEMA = 2
 
 SHORT = PoisonSetting(keys=500, records_per_s=60, seconds=80.0, poison_from_s=10.0, fixed_s=50.0)
-"""What the demo and the README show: over a minute of virtual time in a few seconds of real."""
+"""The scenario of the demo and the README, which takes a few seconds to simulate."""
 
 HELD_UP_MS = 5_000.0
-"""A key counts as held up if one of its records was handled so long after it had arrived."""
+"""A key counts as delayed if one of its records is handled this long after its arrival."""
 
 MOST_DOTS = 1_500
-"""Of the other keys, kept for plots; the poison key's are all kept."""
+"""The maximum number of the healthy keys' records to plot. All of the poison key's are plotted."""
 
 Dot = tuple[float, float]
-"""When a record arrived, and its delay."""
+"""A record's arrival time in seconds and its delay in milliseconds."""
 
 NAMES: dict[Policy, str] = {
     "none": "No failure",
@@ -51,34 +51,34 @@ NAMES: dict[Policy, str] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicyFigures:
-    """What one policy did to the same records."""
+    """The results of one policy. All policies receive the same records."""
 
     policy: Policy
     keys: int
-    """That had a record at all."""
+    """The number of keys that had at least one record."""
     held_up: int
-    """Keys, the poison one among them, with a record delayed by ``HELD_UP_MS`` or more."""
+    """The number of keys, including the poison key, with a delay of ``HELD_UP_MS`` or more."""
     p50_ms: float
     p99_ms: float
     max_ms: float
-    """Of all keys but the poison one."""
+    """The three delays above exclude the poison key."""
     poison_max_ms: float
     inversions: int
-    """Starts of a record while an earlier one of its key had not been handled yet."""
+    """How often a record started before an earlier record of its key had been handled."""
     given_up: int = 0
     """Records that went to the on-failure destination and were never handled."""
     duplicates: int | None = None
     """Successful handler calls beyond each record's first. None if an older file lacks it."""
     repeated: int | None = None
-    """Records of all keys but the poison one whose effect happened more than once."""
+    """The number of healthy keys' records that succeeded more than once."""
     most_effects: int | None = None
-    """Of one of them."""
+    """The largest number of times that a healthy key's record succeeded."""
     dots: tuple[Dot, ...]
     poison_dots: tuple[Dot, ...]
 
     @property
     def keys_held_up(self) -> str:
-        """``1 of 500``, ``all 500``."""
+        """The delayed keys as text, such as ``1 of 500`` or ``all 500``."""
         if self.held_up == self.keys:
             return f"all {count_text(self.keys)}"
         return f"{count_text(self.held_up)} of {count_text(self.keys)}"
@@ -94,7 +94,7 @@ class PoisonFigures:
     seed: int
     setting: PoisonSetting
     policies: tuple[PolicyFigures, ...]
-    """Without poison first."""
+    """The results of each policy, starting with the baseline that has no poison record."""
 
 
 def poison_figures(
@@ -103,7 +103,7 @@ def poison_figures(
     seed: int = 1,
     on_policy: Callable[[Policy], object] = lambda _: None,
 ) -> PoisonFigures:
-    """Runs every policy; ``on_policy`` is told before each."""
+    """Runs every policy, and calls ``on_policy`` before each."""
     found = []
     for policy in get_args(Policy):
         on_policy(policy)
@@ -140,7 +140,7 @@ def policy_figures(run: PoisonRun) -> PolicyFigures:
 
 
 def _thinned(dots: Sequence[Dot]) -> Sequence[Dot]:
-    """By chance, and always the same ones, in the order of arrival."""
+    """Returns a deterministic random sample of the dots, in order of arrival."""
     return dots if len(dots) <= MOST_DOTS else sorted(random.Random(0).sample(dots, MOST_DOTS))
 
 

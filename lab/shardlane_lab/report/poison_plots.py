@@ -29,8 +29,8 @@ def poison_plot(figures: PoisonFigures, shown: PolicyFigures) -> str:
 
 
 def _draw_policy(axes: Axes, figures: PoisonFigures, shown: PolicyFigures) -> None:
-    """A dot a record, by its arrival, on axes that all policies share; the poison key's stand
-    out."""
+    """Draws each record's delay by arrival time, and highlights the poison key. All policies have
+    the same axes."""
     every = (ms for each in figures.policies for _, ms in (*each.dots, *each.poison_dots))
     log_axis(axes, "y", latency_span(every))
     axes.set_xlim(0, figures.setting.seconds)
@@ -42,7 +42,8 @@ def _draw_policy(axes: Axes, figures: PoisonFigures, shown: PolicyFigures) -> No
 
 @styled()
 def poison_picture(figures: PoisonFigures) -> str:
-    """A whole SVG document for a README: light or dark as its reader is, no script, no network."""
+    """Returns a standalone SVG for the README. It follows the reader's light or dark mode, and has
+    no scripts or external resources."""
     width, height = 880, 344
     figure = Figure(figsize=(width / 72, height / 72), facecolor="none")
     treated = figures.policies[1:]

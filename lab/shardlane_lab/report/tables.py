@@ -1,4 +1,4 @@
-"""Which tables a report has, as values: text, Markdown and HTML lay out the same ones."""
+"""The content of a report's tables, which the text, Markdown and HTML outputs share."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Cell:
     published: str = ""
     ratio: float | None = None
     telling: bool = True
-    """False where the ratio rests on one or two events."""
+    """False if the ratio depends on only one or two events."""
 
     @property
     def mark(self) -> str:
@@ -51,7 +51,7 @@ class Table:
     title: str
     columns: Sequence[str]
     groups: Sequence[Group]
-    """One a run."""
+    """One group of rows for each run."""
     note: str = ""
 
     @property
@@ -71,7 +71,7 @@ def compared(figure: Figure | None, write: Callable[[float | None], str] = ms_te
 
 
 def all_tables(runs: Sequence[RunFigures]) -> dict[str, Table]:
-    """By name, in reading order; empty tables other than the results are omitted."""
+    """Returns the tables by name, in reading order. Empty ones are omitted, except the results."""
     tables = [
         results_table(runs),
         _differences(runs),

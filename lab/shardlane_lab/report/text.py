@@ -122,7 +122,7 @@ def _grid(table: Table, group: Group, padding: int) -> Grid:
 
 
 def _stacked(row: Sequence[Cell]) -> Iterable[str]:
-    """The published values and the ratios stand on lines of their own under the row."""
+    """Yields a row's cells, with the published values and ratios on additional lines."""
     published = any(cell.published for cell in row)
     ratios = any(cell.ratio is not None for cell in row)
     name, *values = row

@@ -1,4 +1,4 @@
-"""What the figures say in words: numbers, the finding, and what to know beside it."""
+"""The text of a report: formatted numbers, the headline and the notes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shardlane_lab.experiment.record import Kind, RunRecord
 from shardlane_lab.report.figures import THROTTLED, RunFigures, basis_of
 
 NOTHING = "–"
-"""Stands where a run has no such figure."""
+"""The placeholder for a missing figure."""
 
 FEW = 100
 """With fewer values than this, p99 is the maximum."""
@@ -66,7 +66,7 @@ def plural(count: float, one: str, many: str = "") -> str:
 
 
 def short_names(records: Sequence[RunRecord]) -> list[str]:
-    """One a run, all different: the experiment's, numbered where two runs share it."""
+    """Returns a unique name for each run: its experiment's name, numbered if runs share it."""
     totals = Counter(record.name for record in records)
     seen: Counter[str] = Counter()
     names = []
@@ -82,7 +82,7 @@ def run_title(name: str, record: RunRecord) -> str:
 
 
 def run_caption(record: RunRecord) -> str:
-    """``local · 600 s at 5 records/s · 3,000 records sent``."""
+    """Returns a caption such as ``local · 600 s at 5 records/s · 3,000 records sent``."""
     parts = [
         record.target,
         "no service delays" if record.environment.get("delays") == "none" else "",

@@ -1,4 +1,4 @@
-//! Reads a stream with ruststream-kinesis until it has seen so many records.
+//! Reads a stream with ruststream-kinesis until it has seen COUNT distinct records.
 //!
 //! Arguments: KINESIS DYNAMODB STREAM COUNT MODE APPLICATION; it polls, and keeps its leases in
 //! memory.
@@ -12,7 +12,7 @@ use ruststream_kinesis::{PARTITION_KEY_HEADER, SEQUENCE_HEADER};
 
 use crate::seen::seen;
 
-/// The payload as it came: no codec looks at it.
+/// The raw payload, which no codec decodes.
 #[derive(Deserialized)]
 #[expect(dead_code, reason = "what is printed is in the headers")]
 struct Payload<'a>(&'a [u8]);

@@ -1,4 +1,4 @@
-//! Prints what was seen, a line per record, and knows when it is everything.
+//! Prints a line for each record, and detects when all records have been seen.
 
 use std::collections::HashSet;
 use std::io::{BufWriter, Stdout, Write, stdout};
@@ -17,7 +17,7 @@ struct State {
     out: BufWriter<Stdout>,
 }
 
-/// Says how many different records are everything. Called once, before `seen`.
+/// Sets the expected number of distinct records. Call it once, before `seen`.
 pub fn expect(count: usize) {
     let state = State {
         sequence_numbers: HashSet::new(),
@@ -51,7 +51,7 @@ impl Seen {
         state.sequence_numbers.len() >= self.count
     }
 
-    /// Resolves once everything was seen; flushes what was printed now and then.
+    /// Flushes the output periodically, and resolves once all records have been seen.
     pub async fn everything(&self) {
         while !self.is_complete() {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -25,8 +25,8 @@ import software.amazon.kinesis.retrieval.fanout.FanOutConfig;
 import software.amazon.kinesis.retrieval.polling.PollingConfig;
 
 /**
- * Reads a stream with the Kinesis Client Library until it has seen so many records or its input
- * ends, checkpoints and stops.
+ * Reads a stream with the Kinesis Client Library until it has seen COUNT distinct records or its
+ * input closes. It then checkpoints and stops.
  *
  * <p>Arguments: KINESIS DYNAMODB STREAM COUNT MODE APPLICATION [MOST_RECORDS_PER_READ]; MODE is
  * "polling" or "fan-out", and APPLICATION names the lease table.

@@ -7,7 +7,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import software.amazon.kinesis.retrieval.KinesisClientRecord;
 
-/** Prints the sequence number and partition key of each record, and knows how many it has seen. */
+/** Prints the sequence number and partition key of each record, and counts distinct records. */
 final class Seen {
     private final int count;
     private final Set<String> sequenceNumbers = new HashSet<>();
@@ -36,7 +36,7 @@ final class Seen {
         everything.complete(null);
     }
 
-    /** Completed once as many different records as wanted were seen, or it is enough. */
+    /** Completes when enough distinct records have been seen, or the reader is told to stop. */
     CompletableFuture<Void> everything() {
         return everything;
     }
