@@ -36,39 +36,39 @@ from shardlane.measurement.load import MOST_SENDERS, POISON, load_plan, send
 
 RETRIES = {"mode": "standard", "max_attempts": 3}
 """Each put has four attempts, as in the producer of the published measurement."""
-FIELDS = ("load", "start_ms", "from_ms", "until_ms")
+REQUIRED_FIELDS = ("load", "start_ms", "from_ms", "until_ms")
 
 logger = Logger(service=os.environ.get("POWERTOOLS_SERVICE_NAME", "load"), location=None)
-stream = os.environ["STREAM_NAME"]
+stream_name = os.environ["STREAM_NAME"]
 kinesis = boto3.client("kinesis", config=Config(retries=RETRIES, max_pool_connections=MOST_SENDERS))
-threads = ThreadPoolExecutor(MOST_SENDERS)
+executor = ThreadPoolExecutor(MOST_SENDERS)
 clock = SystemClock()
 
 
-class Tally:
+class SendResults:
     """Counts the events that ``send`` reports, and builds the function's response from them."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.first_put_ms: float | None = None
-        self.missing: list[int] = []
+        self.not_sent: list[int] = []
 
-    def tell(self, event: str, **values: Any) -> None:
+    def add_event(self, event: str, **values: Any) -> None:
         self.counts[event] += 1
         if event == "sent" and self.first_put_ms is None:
             self.first_put_ms = values["put_ms"]
         if event == "not-sent":
             logger.warning("a record was not sent", extra=values)
             if values["seq"] is not None:
-                self.missing.append(values["seq"])
+                self.not_sent.append(values["seq"])
 
-    def answer(self) -> dict[str, Any]:
+    def response(self) -> dict[str, Any]:
         return {
             "sent": self.counts["sent"],
             "poison": self.counts["poisoned"],
             "first_put_ms": self.first_put_ms,
             "resends": self.counts["resend"],
-            "not_sent": self.missing,
+            "not_sent": self.not_sent,
         }
 
 
@@ -77,28 +77,31 @@ def lambda_handler(event: dict[str, Any], context: Any) -> dict[str, Any]:
     """Raises ``BadEvent`` if a field is missing, and ``SettingsError`` if the load is invalid."""
     if event.get("clock"):
         return {"now_ms": clock.wall_ms()}
-    missing = [name for name in FIELDS if name not in event]
+    missing = [name for name in REQUIRED_FIELDS if name not in event]
     if missing:
-        raise BadEvent(f"the event has no {', '.join(missing)}; it needs {', '.join(FIELDS)}")
+        required = ", ".join(REQUIRED_FIELDS)
+        raise BadEvent(f"the event has no {', '.join(missing)}; it needs {required}")
     plan = load_plan(event["load"])
-    part = [each for each in plan.planned() if event["from_ms"] <= each.at_ms < event["until_ms"]]
-    tally = Tally()
+    records = [
+        each for each in plan.planned() if event["from_ms"] <= each.at_ms < event["until_ms"]
+    ]
+    results = SendResults()
     sending = send(
         plan,
-        part,
+        records,
         partial(put, fields=event.get("fields")),
-        tally.tell,
+        results.add_event,
         start_ms=event["start_ms"],
         wall_ms=clock.wall_ms,
         failures=(ClientError, BotoCoreError),
     )
     asyncio.run(sending)
-    return tally.answer()
+    return results.response()
 
 
 async def put(key: str, data: bytes, fields: dict[str, Any] | None = None) -> None:
     if fields and data != POISON:
         values = json.loads(data)
         data = json.dumps(values | fields.get(str(values["seq"]), {})).encode()
-    call = partial(kinesis.put_record, StreamName=stream, Data=data, PartitionKey=key)
-    await asyncio.get_running_loop().run_in_executor(threads, call)
+    call = partial(kinesis.put_record, StreamName=stream_name, Data=data, PartitionKey=key)
+    await asyncio.get_running_loop().run_in_executor(executor, call)

@@ -51,32 +51,32 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
 
     samples: list[dict[str, Any]] = []
 
-    def measure(record: Record) -> None:
+    def record_handler(record: Record) -> None:
         recv_ms = clock.wall_ms()
-        load = load_payload_of(record)
-        sample = sample_of(record, load, label=LABEL, recv_ms=recv_ms, batch=len(records))
+        payload = load_payload_of(record)
+        sample = sample_of(record, payload, label=LABEL, recv_ms=recv_ms, batch=len(records))
         samples.append(sample if LOG_KEYS else sample | {"key": None})
-        if load.handle_ms:
-            clock.sleep_s(load.handle_ms / 1000)
+        if payload.handle_ms:
+            clock.sleep_s(payload.handle_ms / 1000)
 
     response = process_partial_response(
-        event=event, record_handler=measure, processor=processor, context=context
+        event=event, record_handler=record_handler, processor=processor, context=context
     )
-    publish(list(samples))
+    publish_samples(list(samples))
     return response
 
 
-def publish(samples: list[dict[str, Any]]) -> None:
+def publish_samples(samples: list[dict[str, Any]]) -> None:
     """Writes log lines and embedded metrics to standard output, which Lambda sends to
     CloudWatch."""
     for fields in log_fields_of(samples):
         logger.info(MESSAGE, extra={MESSAGE: fields})
-    for each in samples:
+    for sample in samples:
         # Each value compares the clocks of two machines, so it can be negative.
-        for name, since_ms, until_ms in (
-            ("ArrivalToReceive", each["arrival_ms"], each["recv_ms"]),
-            ("SendToArrival", each["sent_ms"], each["arrival_ms"]),
+        for name, start_ms, end_ms in (
+            ("ArrivalToReceive", sample["arrival_ms"], sample["recv_ms"]),
+            ("SendToArrival", sample["sent_ms"], sample["arrival_ms"]),
         ):
-            metrics.add_metric(name, MetricUnit.Milliseconds, until_ms - since_ms)
+            metrics.add_metric(name, MetricUnit.Milliseconds, end_ms - start_ms)
     if samples:
         metrics.flush_metrics()

@@ -23,14 +23,14 @@ from shardlane import KeyedBatchProcessor, Outage, Record, failure_policy
 
 FLAKY_FAILURES = 2
 LABEL = os.environ["LABEL"]
-TEMP = Path(tempfile.gettempdir())
+TEMP_DIR = Path(tempfile.gettempdir())
 
 processor = KeyedBatchProcessor(on_failure=failure_policy(os.environ))
 process_id = uuid.uuid4().hex
 attempts: Counter[int] = Counter()
 invocation: dict[str, str] = {}
-outage_numbers: set[int] = set()
-reported_numbers: set[int] = set()
+outage_seqs: set[int] = set()
+reported_seqs: set[int] = set()
 
 
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
@@ -39,23 +39,23 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     # Lambda can repeat the request ID when it retries a batch.
     invocation.update(invocation=uuid.uuid4().hex, source=source_of(entries[0]))
     is_batch = "redrive" not in entries[0].get("shardlane", {})
-    numbers = {
+    seq_by_identifier = {
         each["kinesis"]["sequenceNumber"]: Record.from_event(each).json()["seq"]
         for each in (entries if is_batch else ())
     }
     log(
         "start",
         request=context.aws_request_id,
-        records=list(numbers.values()),
+        records=list(seq_by_identifier.values()),
         event_id=entries[0]["eventID"],
         environment=environment_id(),
         process=process_id,
-        notes=len(list(TEMP.glob("shardlane-notes/*"))),
+        notes=len(list(TEMP_DIR.glob("shardlane-notes/*"))),
         remaining_ms=remaining_ms,
     )
     response = process(event, context)
-    reported = [numbers[each["itemIdentifier"]] for each in response["batchItemFailures"]]
-    reported_numbers.update(reported)
+    reported = [seq_by_identifier[each["itemIdentifier"]] for each in response["batchItemFailures"]]
+    reported_seqs.update(reported)
     error = response.get("shardlane", {}).get("redrive", {}).get("error", "")
     log("end", reported=min(reported, default=None), error=error)
     return response
@@ -70,8 +70,8 @@ def handle(record: Record) -> None:
     values = record.json()
     seq, fault = values["seq"], values.get("faults", {}).get(LABEL)
     attempts[seq] += 1
-    if fault == "outage" and is_down(values["outage_until_ms"]):
-        outage_numbers.add(seq)
+    if fault == "outage" and is_outage_ongoing(values["outage_until_ms"]):
+        outage_seqs.add(seq)
         raise Outage("the dependency is unavailable")
     if invocation["source"] != "operator":
         if fault == "bad" or (fault == "flaky" and attempts[seq] <= FLAKY_FAILURES):
@@ -87,8 +87,8 @@ def handle(record: Record) -> None:
     log("handled", seq=seq)
 
 
-def is_down(until_ms: float) -> bool:
-    needs_retry = invocation["source"] == "mapping" and not outage_numbers & reported_numbers
+def is_outage_ongoing(until_ms: float) -> bool:
+    needs_retry = invocation["source"] == "mapping" and not outage_seqs & reported_seqs
     return needs_retry or time.time() * 1000 < until_ms
 
 
@@ -101,12 +101,12 @@ def source_of(entry: dict[str, Any]) -> str:
 
 def environment_id() -> str:
     """Identifies the execution environment for as long as its temporary folder survives."""
-    path = TEMP / "probe-environment"
+    path = TEMP_DIR / "probe-environment"
     if not path.exists():
         path.write_text(process_id, "ascii")
     return path.read_text("ascii")
 
 
-def log(what: str, **values: Any) -> None:
-    line = {"probe": what, "at_ns": time.time_ns(), **invocation, **values}
+def log(kind: str, **values: Any) -> None:
+    line = {"probe": kind, "at_ns": time.time_ns(), **invocation, **values}
     os.write(1, f"{json.dumps(line)}\n".encode())  # Unbuffered, because the process may crash.
