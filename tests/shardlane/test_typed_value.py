@@ -107,3 +107,29 @@ def test_another_kind_of_model_will_do() -> None:
     assert value_of(record(b"x"), Upper) == "X"
     with pytest.raises(BadRecord, match=r"data is not a valid Upper: ValueError$"):
         value_of(record(b""), Upper)
+
+
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-32"]
+ENCODINGS += [f"utf-{bits}-{order}" for bits in (16, 32) for order in ("le", "be")]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_model_accepts_every_encoding_that_json_accepts(encoding: str) -> None:
+    valid = record('{"number": 1, "customer": "Zoë 🛒"}'.encode(encoding))
+    assert value_of(valid, Order) == Order(**valid.json()) == Order(number=1, customer="Zoë 🛒")
+    with pytest.raises(BadRecord, match="Order: customer: missing"):
+        value_of(record('{"number": 1}'.encode(encoding)), Order)
+
+
+def test_truncated_utf_16_is_invalid_json() -> None:
+    with pytest.raises(BadRecord, match="data: json_invalid"):
+        value_of(record('{"number": 1, "customer": "a"}'.encode("utf-16")[:-1]), Order)
+
+
+def test_model_that_decodes_the_payload_itself_receives_the_original_bytes() -> None:
+    class Wide(Order):
+        @classmethod
+        def model_validate_json(cls, json_data: bytes, /) -> Order:
+            return super().model_validate_json(json_data.decode("utf-16"))
+
+    assert value_of(record('{"number": 1, "customer": "a"}'.encode("utf-16")), Wide).number == 1

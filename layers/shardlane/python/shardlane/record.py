@@ -586,11 +586,32 @@ def value_of(record: Record, model: Any) -> Any:
     try:
         if is_of_whole_record(model):
             return model.model_validate(record.to_event())
-        return model.model_validate_json(record.data)
+        return _validate_json(model, record.data)
     except ValueError as error:
         name = getattr(model, "__name__", "model")
         problem = validation_summary(error) or type(error).__name__
         raise BadRecord(f"data is not a valid {name}: {problem}") from error
+
+
+def _validate_json(model: Model, data: bytes) -> Any:
+    """Accept the encodings that ``Record.json`` does. pydantic reads only UTF-8 without a BOM.
+
+    The original bytes come first, because a model may override the method to decode them itself.
+    """
+    try:
+        return model.model_validate_json(data)
+    except ValueError:
+        if (converted := _as_utf8(data)) == data:
+            raise
+    return model.model_validate_json(converted)
+
+
+def _as_utf8(data: bytes) -> bytes:
+    """Convert a JSON document to UTF-8 without a BOM. Anything but text is returned unchanged."""
+    try:
+        return data.decode(json.detect_encoding(data)).encode()
+    except UnicodeError:
+        return data
 
 
 def stream_order(record: Record) -> tuple[int, int]:
