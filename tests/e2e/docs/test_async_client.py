@@ -1,0 +1,73 @@
+"""Runs the async client of docs/guides/lambda.md, and its test in testing.md, with aiohttp."""
+
+import asyncio
+import os
+import threading
+from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+
+from shardlane import Record
+from tests.e2e.docs.blocks import ROOT, blocks_of
+from tests.support.entries import Context, reported
+from tests.support.parking_function import Deployment, event_from
+
+
+class Billing(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.orders.append(int(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *args):
+        pass
+
+
+def run_block(page, marker, **names):
+    blocks = blocks_of(ROOT / "docs/guides" / page, ROOT)
+    exec(next(each.text for each in blocks if marker in each.text), names)
+    return names
+
+
+@pytest.fixture
+def billing(monkeypatch):
+    sessions, create = [], aiohttp.ClientSession
+
+    def create_session(*args, **kwargs):
+        sessions.append(create(*args, **kwargs))
+        return sessions[-1]
+
+    monkeypatch.setattr(aiohttp, "ClientSession", create_session)
+    names, app = run_block("lambda.md", "aiohttp", os=os, Record=Record), Deployment(workers=4)
+    function = app.function(names["record_handler"])
+    with ThreadingHTTPServer(("127.0.0.1", 0), Billing) as server:
+        server.orders = []
+        monkeypatch.setenv("BILLING_URL", f"http://127.0.0.1:{server.server_port}")
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield SimpleNamespace(app=app, function=function, orders=server.orders, sessions=sessions)
+        server.shutdown()
+    for session in sessions:
+        asyncio.run(session.close())
+
+
+def event(number):
+    return event_from([("alice", number)], start=number)
+
+
+def test_invocations_share_one_session(billing):
+    for number in range(3):
+        assert reported(billing.function(event(number), Context())) is None
+    assert (billing.orders, len(billing.sessions)) == ([0, 1, 2], 1)
+
+
+def test_one_module_serves_direct_calls_async_tests_and_the_fixture(billing, kinesis_mapping):
+    billing.function(event(0), Context())
+    for number in (2, 3):
+        asyncio.run(asyncio.to_thread(billing.function, event(number), Context()))
+    names = run_block("testing.md", "test_an_async_handler", lambda_handler=billing.function)
+    for _ in range(2):
+        names["test_an_async_handler"](partial(kinesis_mapping, timeout_s=60))
+    assert (billing.orders, billing.app.parked()) == ([0, 2, 3, 1, 1], {})
