@@ -7,7 +7,7 @@ INSTALLED := .venv/.installed
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test quick realtime soak peers rehearse check format docs lock clean
+.PHONY: help setup demo test quick realtime soak lowest peers rehearse check format docs lock clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-8s %s\n", $$1, $$2}'
@@ -41,7 +41,7 @@ quick: setup ## Run the tests of the library and its command, except the long on
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
   $(addprefix e2e/,operations whole_functions docs/test_bulk_sinks.py docs/test_demo.py \
-    docs/test_python_blocks.py docs/test_quick_start.py docs/test_worker_quick_start.py) \
+    docs/test_async_client.py docs/test_python_blocks.py docs/test_quick_start.py docs/test_worker_quick_start.py) \
   $(addprefix lab/,aws kinesis/contract mapping/test_local_stack.py verify cli/test_aws_run.py \
     cli/test_lab_command_run.py) \
   $(addprefix shardlane/batch/,recovery/test_processor_timeouts.py recovery/test_watchdog.py \
@@ -59,9 +59,20 @@ SHARE ?= 1
 soak: setup ## Run the long tests, which take hours (SHARE=0.01 shortens them)
 	@$(BIN)/python tools/soak.py --share $(SHARE)
 
-peers: setup ## Test with real databases, OpenTofu and third-party consumers (see CONTRIBUTING.md)
+PROCESSOR_TESTS := batch formats handling parking test_batch_metrics.py test_policy.py test_record.py \
+  test_typed_value.py
+lowest: setup ## Test the Lambda processor with the oldest Powertools and boto3 that pyproject.toml allows
+	@rm -rf .venv/lowest
+	@$(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --target .venv/lowest \
+	  --resolution lowest-direct -r pyproject.toml --extra aws
+	@PYTHONPATH=$(CURDIR)/.venv/lowest $(PYTEST) -q $(addprefix tests/shardlane/,$(PROCESSOR_TESTS)) \
+	  --ignore=tests/shardlane/parking/test_every_condition.py
+
+peers: lowest ## Test with real databases, SDKs, OpenTofu and third-party consumers (see CONTRIBUTING.md)
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers -r tests/shardlane/peers_clients.txt
 	@PYTHONPATH=.venv/peers $(BIN)/python -m pytest -q -W ignore::DeprecationWarning tests/shardlane/peers_clients.py
+	@$(BIN)/python -m pip install -q --upgrade --target .venv/monitoring -r tests/e2e/docs/peers_monitoring.txt
+	@PYTHONPATH=.venv/monitoring $(BIN)/python -m pytest -q tests/e2e/docs/peers_monitoring.py
 	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
 	@$(BIN)/python tools/check_terraform.py
