@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import aiokafka
+import aiosmtplib
 import clickhouse_connect
 import clickhouse_driver
 import confluent_kafka
@@ -17,7 +18,18 @@ import pytest
 from clickhouse_driver.errors import ErrorCodes, ServerException
 from confluent_kafka.error import ValueSerializationError
 
-from tests.shardlane.test_outage import HOST, cases, no_proxy, raising, reserved, waits
+from shardlane import FailurePolicy
+from tests.shardlane.test_outage import (
+    GRPC_DETAILS,
+    HOST,
+    cases,
+    no_proxy,
+    process,
+    raising,
+    reserved,
+    stub,
+    waits,
+)
 from tests.support.entries import event_of
 from tests.support.parking_function import Deployment
 
@@ -57,7 +69,7 @@ def clickhouse_waits(status, headers, body, change=lambda error: None):
     with http.server.HTTPServer((HOST, 0), Server) as server:
         threading.Thread(target=server.serve_forever, args=(0.005,)).start()
         try:
-            return waits(connect, body)
+            return waits(connect, body if headers else str(status))
         finally:
             server.shutdown()
 
@@ -66,13 +78,23 @@ def clickhouse_waits(status, headers, body, change=lambda error: None):
 def test_the_clickhouse_code_decides(code, message, outage):
     reply = 500, {"X-ClickHouse-Exception-Code": code}, f"Code: {code}. DB::Exception: {message}"
     assert clickhouse_waits(*reply) == outage
-    assert clickhouse_waits(*reply, change=lambda error: delattr(error, "code")) == outage
+    assert clickhouse_waits(*reply, change=lambda error: vars(error).pop("code", None)) == outage
     assert waits(raising(ServerException(message, code))) == outage
 
 
-@pytest.mark.parametrize(("status", "outage"), cases([502, 503], [413]))
+@pytest.mark.parametrize(("status", "outage"), cases([429, 502, 503], [413]))
 def test_the_status_of_a_proxy_for_clickhouse_decides(status, outage):
     assert clickhouse_waits(status, {}, "from the proxy") == outage
+    assert clickhouse_waits(status, {}, f"error code: {status}") == outage
+
+
+def test_a_clickhouse_that_closes_the_connection_is_an_outage():
+    def select():
+        clickhouse_driver.Client(HOST, port).execute("select 1")
+
+    with stub(b"") as port:
+        assert waits(select, "EOFError")
+        assert process(select, FailurePolicy.drop(attempts=1), records=3).dropped == 0
 
 
 def test_an_unreachable_clickhouse_is_an_outage(reserved):
@@ -86,10 +108,13 @@ def test_an_unreachable_clickhouse_is_an_outage(reserved):
 
 @pytest.fixture(scope="module")
 def grpc_address():
-    """A server that fails each call with the status that the request names."""
-    put = grpc.unary_unary_rpc_method_handler(
-        lambda name, call: call.abort(grpc.StatusCode[name.decode()], "from the stub")
-    )
+    """A server that fails each call with the status and details in its request."""
+
+    def abort(request, call):
+        name, _, details = request.decode().partition(" ")
+        call.abort(grpc.StatusCode[name], details or "from the stub")
+
+    put = grpc.unary_unary_rpc_method_handler(abort)
     with ThreadPoolExecutor(1) as threads:
         server = grpc.server(threads, [grpc.method_handlers_generic_handler("Sink", {"Put": put})])
         port = server.add_insecure_port(f"{HOST}:0")
@@ -123,6 +148,36 @@ def test_the_grpc_status_decides(grpc_address, name, outage):
 def test_a_message_that_grpc_cannot_send_is_a_bad_record(grpc_address):
     assert not waits(lambda: put(grpc_address, bytes(5_000_000)), "RESOURCE_EXHAUSTED")
     assert not waits(lambda: put(grpc_address, "x", request_serializer=int), "INTERNAL")
+
+
+@pytest.mark.parametrize(("details", "outage"), GRPC_DETAILS)
+def test_the_details_of_an_exhausted_resource_decide(grpc_address, details, outage):
+    request = f"RESOURCE_EXHAUSTED {details}".encode()
+    assert waits(lambda: put(grpc_address, request)) == outage
+    assert waits(lambda: asyncio.run(put_async(grpc_address, request))) == outage
+
+
+# --- SMTP ---------------------------------------------------------------------------------------
+
+
+def send_email(port):
+    message = {"sender": "shop@example.com", "recipients": "alice@example.com"}
+    server = {"hostname": HOST, "port": port, "local_hostname": "shop", "start_tls": False}
+    asyncio.run(aiosmtplib.send("Thank you.", **message, **server))
+
+
+@pytest.mark.parametrize("accepted_commands", [1, 2, 3], ids=["MAIL", "RCPT", "DATA"])
+@pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
+def test_the_reply_to_aiosmtplib_decides(accepted_commands, code, outage):
+    replies = [b"250 OK\r\n"] * accepted_commands + [b"%d from the stub\r\n" % code]
+    with stub(*replies, greeting=b"220 ready\r\n") as port:
+        assert waits(lambda: send_email(port), "from the stub") == outage
+
+
+def test_an_smtp_server_that_is_unreachable_or_closes_the_connection_is_an_outage(reserved):
+    assert waits(lambda: send_email(reserved.getsockname()[1]))
+    with stub(b"", greeting=b"220 ready\r\n") as port:
+        assert waits(lambda: send_email(port))
 
 
 # --- Kafka --------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ import struct
 import threading
 import urllib.error
 import urllib.request
+from types import FunctionType, SimpleNamespace
 
 import aiohttp
 import boto3
@@ -243,7 +244,7 @@ def aws_waits(service, call, status, code, **fields):
             return waits(lambda: call(client), code)
 
 
-@pytest.mark.parametrize(("status", "outage"), cases([0, 429, 503], [400, 415]))
+@pytest.mark.parametrize(("status", "outage"), cases([0, 429, 502, 503], [400, 415, 500]))
 def test_the_status_of_a_sagemaker_container_decides(status, outage):
     def invoke(client):
         client.invoke_endpoint(EndpointName="model", Body=b"1")
@@ -273,6 +274,73 @@ def test_the_smtp_reply_decides(accepted_commands, code, outage):
     replies = [b"250 OK\r\n"] * accepted_commands + [b"%d from the stub\r\n" % code]
     with stub(*replies, greeting=b"220 ready\r\n") as port:
         assert waits(send, "from the stub") == outage
+
+
+def error_of(module, *classes, message="from the stub", **attributes):
+    """Imitate an exception of a client that only ``peers_clients.py`` can import."""
+    kind = Exception
+    for name in classes:
+        kind = type(name, (kind,), {"__module__": module})
+    error = kind(message)
+    vars(error).update(attributes)
+    return error
+
+
+@pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
+def test_the_reply_in_an_error_of_aiosmtplib_decides(code, outage):
+    refused = error_of("aiosmtplib.errors", "SMTPResponseException", code=code)
+    everyone = error_of("aiosmtplib.errors", "SMTPRecipientsRefused", recipients=[refused])
+    assert waits(raising(refused)) == waits(raising(everyone)) == outage
+
+
+GRPC_DETAILS = cases(
+    ["Quota exceeded for requests per minute"],
+    [
+        "Received message larger than max (5000000 vs. 4194304)",
+        "gRPC message exceeds maximum size 4194304: 5000000",
+        "Received message exceeds the maximum configured message size.",
+    ],
+)
+
+
+@pytest.mark.parametrize(("details", "outage"), GRPC_DETAILS)
+def test_an_oversized_grpc_message_is_a_bad_record_for_every_server(details, outage):
+    status = SimpleNamespace(name="RESOURCE_EXHAUSTED")
+    error = error_of("grpc", "RpcError", code=lambda: status, details=lambda: details)
+    assert waits(raising(error)) == outage
+
+
+@pytest.mark.parametrize(
+    ("message", "outage"),
+    cases(
+        [
+            "HTTPDriver for http://db returned response code 503",
+            "HTTPDriver for http://db returned response code 500)\n Code: 252. Too many parts",
+            "HTTPDriver for http://db received ClickHouse error code 252",
+            "Received ClickHouse exception, code: 252",
+            "HTTP driver received HTTP status 502, server response: error code: 502",
+        ],
+        [
+            "HTTPDriver for http://db returned response code 413",
+            "HTTPDriver for http://db returned response code 500)\n Code: 53. Type mismatch",
+            "HTTPDriver for http://db received ClickHouse error code 6\n Code: 6. 'Code: 252'",
+        ],
+    ),
+)
+def test_an_http_status_is_not_taken_for_a_clickhouse_code(message, outage):
+    error = error_of("clickhouse_connect.driver.exceptions", "DatabaseError", message=message)
+    assert waits(raising(error)) == outage
+
+
+@pytest.mark.parametrize(("module", "outage"), cases(["clickhouse_driver.varint"], ["varint"]))
+def test_an_early_end_of_input_is_an_outage_only_in_the_clickhouse_driver(module, outage):
+    def read():
+        raise EOFError("Unexpected EOF while reading bytes")
+
+    read_in_module = FunctionType(read.__code__, {"__name__": module})
+    assert waits(read_in_module) == outage
+    outcome = process(read_in_module, FailurePolicy.drop(attempts=1), records=3)
+    assert outcome.dropped == (0 if outage else 3)
 
 
 def test_the_sqlite_result_code_decides(tmp_path):

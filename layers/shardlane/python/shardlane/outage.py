@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from traceback import walk_tb
 from typing import Any
 
 from shardlane.errors import BadRecord, HandlerTimeout, is_transient
@@ -87,14 +88,17 @@ def _aws(error: Exception) -> bool | None:
     if "ClientError" not in _class_names(error) or not isinstance(response, Mapping):
         return None
     if (status := response.get("OriginalStatusCode")) is not None:
-        # SageMaker reports the response of a model's container, or 0 if there was none.
-        return status == 0 or bool(_http_status(status))
+        return status in _SAGEMAKER_OUTAGES
     return (
         is_transient(response)
         or response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _TRANSIENT_CLIENT_STATUSES
         or response.get("Error", {}).get("Code", "").startswith(_AWS_OUTAGES)
     )
 
+
+_SAGEMAKER_OUTAGES = (0, 408, 429, 502, 503, 504)
+"""Statuses of a model's container, or 0 if it did not respond. AWS's containers answer 500 to any
+exception of the model's script, including one for malformed input."""
 
 _AWS_OUTAGES = (
     *("DatabaseResuming", "ExpiredToken", "RequestExpired", "RequestTimeout"),
@@ -171,13 +175,16 @@ _CLICKHOUSE_OUTAGES = {
     *(164, 242),  # Read-only.
     *(225, 244, 254, 265, 285, 286, 289, 319, 999),  # Keeper or the replicas are unavailable.
 }
+_CLICKHOUSE_CODE = r"(?:ClickHouse error code|ClickHouse exception, code:|\bCode:) (\d+)"
 
 
 def _clickhouse(error: Exception) -> bool | None:
+    if isinstance(error, EOFError) and _was_raised_in(error, "clickhouse_driver"):
+        return True  # The server has closed the connection.
     if not _is_from(error, "clickhouse_connect", "clickhouse_driver"):
         return None
     text, code = str(error), _attribute(error, "code")
-    if code is None and (found := re.search(r"\b[Cc]ode:? (\d+)", text)):
+    if code is None and (found := re.search(_CLICKHOUSE_CODE, text)):
         code = int(found[1])  # Earlier versions of clickhouse-connect have only the message.
     if code is None:  # A proxy responded in place of the server.
         found = re.search(r"(?:HTTP status|response code) (\d+)", text)
@@ -190,13 +197,19 @@ _GRPC_OUTAGES = {
     *("ABORTED", "CANCELLED", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED"),
     "UNAVAILABLE",
 }
+_GRPC_INVALID_MESSAGES = (
+    "larger than max",  # C++, Python, Go and Node.js
+    "exceeds maximum size",  # Java
+    "exceeds the maximum configured message size",  # .NET
+    *("Exception serializing", "Exception deserializing"),
+)
+"""gRPC uses two of those codes for a message that is too large or cannot be encoded."""
 
 
 def _grpc(error: Any) -> bool | None:
     if "RpcError" not in _class_names(error) or not _is_from(error, "grpc"):
         return None
-    # The library uses two of these codes for a message that is too large or cannot be encoded.
-    is_invalid = re.search("larger than max|Exception (de)?serializing", error.details() or "")
+    is_invalid = any(text in (error.details() or "") for text in _GRPC_INVALID_MESSAGES)
     return error.code().name in _GRPC_OUTAGES and not is_invalid
 
 
@@ -226,14 +239,18 @@ def _kafka(error: Exception) -> bool | None:
 
 
 def _smtp(error: Any) -> bool | None:
-    if not _is_from(error, "smtplib"):
+    if not _is_from(error, "smtplib", "aiosmtplib"):
         return None
     names = _class_names(error)
     if names & {"SMTPAuthenticationError", "SMTPConnectError", "SMTPHeloError"}:
         return True
     if "SMTPRecipientsRefused" in names:
-        return any(400 <= code < 500 for code, _ in error.recipients.values())
-    return 400 <= error.smtp_code < 500 if "SMTPResponseException" in names else None
+        if isinstance(error.recipients, Mapping):
+            return any(400 <= code < 500 for code, _ in error.recipients.values())
+        return any(map(_smtp, error.recipients))  # aiosmtplib has one exception per recipient.
+    if "SMTPResponseException" not in names:
+        return None
+    return 400 <= (error.smtp_code if _is_from(error, "smtplib") else error.code) < 500
 
 
 _TRANSIENT_CLIENT_STATUSES = (408, 425, 429)
@@ -321,6 +338,11 @@ def _class_names(error: Exception) -> set[str]:
 
 def _is_from(error: Exception, *packages: str) -> bool:
     return any(each.__module__.partition(".")[0] in packages for each in type(error).__mro__)
+
+
+def _was_raised_in(error: Exception, package: str) -> bool:
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)]
+    return bool(modules) and modules[-1].partition(".")[0] == package
 
 
 def _attribute(holder: object, name: str) -> Any:
