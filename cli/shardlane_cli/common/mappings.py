@@ -156,7 +156,22 @@ def variables_of(clients: Clients, function: str) -> dict[str, str]:
             known = sorted({each.function for each in mappings_of(clients, None)})
             said += f"; functions with a Kinesis mapping: {', '.join(known) or 'none'}"
         raise ShardlaneError(said) from error
+    if problem := environment_error(found):
+        raise ShardlaneError(
+            f"{function}: {problem}. You can also specify --table and --consumer, which do not "
+            "need the variables"
+        )
     return (found.get("Environment") or {}).get("Variables") or {}
+
+
+def environment_error(configuration: Fields[str, Any]) -> str | None:
+    """Explains why ``GetFunctionConfiguration`` succeeded without returning the variables."""
+    if not (error := _at(configuration, "Environment", "Error")):
+        return None
+    cause = ": ".join(filter(None, (error.get("ErrorCode"), error.get("Message"))))
+    key = configuration.get("KMSKeyArn")
+    advice = f". Check that you have kms:Decrypt on {key}" if key else ""
+    return f"Lambda could not read the function's environment variables ({cause}){advice}"
 
 
 def mappings_of(clients: Clients, stream: str | None) -> list[Mapping]:

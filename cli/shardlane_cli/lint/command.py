@@ -11,14 +11,14 @@ from pathlib import Path
 
 from shardlane.errors import ShardlaneError
 from shardlane_cli.common.aws import account, add_account
-from shardlane_cli.common.files import InputError, decode, read_bytes, read_text
+from shardlane_cli.common.files import InputError, decode, read_bytes
 from shardlane_cli.common.terminal import counted, whole_number, wrapped
 from shardlane_cli.common.text import printable
 from shardlane_cli.lint.event_sources import exported_services
 from shardlane_cli.lint.inspected import Inspected, inspect_stream, inspect_template
-from shardlane_cli.lint.nested import inspect_with_nested
+from shardlane_cli.lint.nested import inspect_assembly, inspect_with_nested
 from shardlane_cli.lint.rules import RULES, LintFinding, lint
-from shardlane_cli.lint.template import parse_document, parse_template, template_of
+from shardlane_cli.lint.template import parse_document, template_of
 from shardlane_cli.lint.terraform import inspect_plan
 from shardlane_cli.lint.terraform_plan import (
     HOW_TO_EXPORT,
@@ -115,16 +115,11 @@ def _inspect(given: argparse.Namespace) -> dict[str, Inspected]:
     path = Path(given.template)
     if not path.is_dir():
         return _inspect_file(str(path))
-    found = sorted([*path.glob("*.template.json"), *path.glob("assembly-*/**/*.template.json")])
-    files = {f"{each.relative_to(path)}: ": each for each in found}
+    files = sorted([*path.glob("*.template.json"), *path.glob("assembly-*/**/*.template.json")])
     if not files:
         problem = "the folder has no *.template.json file; specify a template or a cdk.out folder"
         raise InputError(path, HOW_TO_EXPORT if any(path.glob("*.tf")) else problem)
-    templates = {
-        prefix: parse_template(read_text(file), str(file)) for prefix, file in files.items()
-    }
-    exports = exported_services(templates.values())
-    return {prefix: inspect_template(each, exports) for prefix, each in templates.items()}
+    return inspect_assembly(path, files)
 
 
 def _inspect_file(path: str) -> dict[str, Inspected]:

@@ -13,7 +13,13 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from shardlane_cli.common.aws import Clients, read_optional
-from shardlane_cli.common.mappings import UNKNOWN, Mapping, mapping_from, mappings_of
+from shardlane_cli.common.mappings import (
+    UNKNOWN,
+    Mapping,
+    environment_error,
+    mapping_from,
+    mappings_of,
+)
 from shardlane_cli.lint.event_sources import Services, services_of
 from shardlane_cli.lint.template import Template, section
 
@@ -81,10 +87,14 @@ class Reader(NamedTuple):
     """The size of the largest record that the stream accepts."""
     may_be_endless: bool = False
     """Whether its retry limits are unknown, but probably omitted."""
-    policy: Any = None
-    """The function's ``FAILURE_POLICY``."""
+    variables: Any = None
+    """The function's environment variables. A value, or all of them, can be ``UNKNOWN``."""
     conditional_filters: tuple[Any, ...] = ()
     """The filter patterns that apply only under a condition."""
+
+    @property
+    def policy(self) -> Any:
+        return section(self.variables).get("FAILURE_POLICY")
 
 
 class _Found(NamedTuple):
@@ -131,6 +141,11 @@ class Inspected:
     """The input's name for each setting that it spells differently from CloudFormation."""
     is_nested: bool = False
     """Whether this is the template of a nested stack, whose findings are only warnings."""
+    alone: Inspected | None = None
+    """A nested template of a cloud assembly, without its parent's parameters.
+
+    It is an input in its own right, so the findings that it also has here are not only warnings.
+    """
 
 
 def integer(value: Any) -> int | None:
@@ -248,7 +263,7 @@ def _add_reader(
         found.notes.append(f"{where}: not checked, known only at deployment: {', '.join(unknown)}")
     stream, vpc = _target(template, source, (_STREAM,)), function.group("VpcConfig")
     level = function.group("LoggingConfig").get("ApplicationLogLevel")
-    policy = function.group("Environment", "Variables").get("FAILURE_POLICY")
+    variables = function.group("Environment", "Variables")
     patterns = _conditional_patterns(properties.get("FilterCriteria"))
     reader = Reader(
         where,
@@ -260,7 +275,7 @@ def _add_reader(
         in_vpc="Fn::If" in vpc or vpc.get("SubnetIds") not in (None, [], {"Ref": "AWS::NoValue"}),
         size=function_size(*map(function.setting, _SIZE)) if function.resource else None,
         max_record_kib=integer(stream.setting("MaxRecordSizeInKiB")),
-        policy=function.template.evaluate(policy),
+        variables={name: function.template.evaluate(each) for name, each in variables.items()},
         conditional_filters=tuple(map(template.evaluate, patterns)),
     )
     found.readers.append(reader)
@@ -343,6 +358,8 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
     )
     for each in mappings:
         function = section(configuration(each.function))
+        if problem := environment_error(function):
+            found.notes.append(f"{each.function}: policy not checked: {problem}")
         reader = Reader(
             f"{each.function} ({each.uuid})",
             each.source_arn,
@@ -353,7 +370,7 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
             in_vpc=bool(section(function, "VpcConfig").get("SubnetIds")),
             size=function_size(*(function.get(name, UNKNOWN) for name in _SIZE)),
             max_record_kib=summary.get("MaxRecordSizeInKiB"),
-            policy=section(function, "Environment", "Variables").get("FAILURE_POLICY"),
+            variables=section(function, "Environment", "Variables"),
         )
         found.readers.append(reader)
     return found

@@ -1,19 +1,22 @@
-"""Opens the nested stacks whose templates are local files."""
+"""Inspects a template or a cloud assembly together with its local nested stacks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from shardlane_cli.common.files import InputError, read_text
-from shardlane_cli.lint.event_sources import exported_services
+from shardlane_cli.lint.cloud_assembly import assets_in, short_name, template_asset
+from shardlane_cli.lint.event_sources import Services, exported_services
 from shardlane_cli.lint.inspected import NESTED_STACKS, Inspected, inspect_template
 from shardlane_cli.lint.template import Template, parse_template, section
 
 MAX_NESTED_STACKS = 200
 """A few small templates that each contain the next several times describe millions of stacks."""
+_CDK_NESTED = ".nested.template.json"
 
 
 def inspect_with_nested(template: Template, path: Path) -> dict[str, Inspected]:
@@ -21,40 +24,80 @@ def inspect_with_nested(template: Template, path: Path) -> dict[str, Inspected]:
 
     An error in a nested template becomes a finding of that stack.
     """
-    found = {"": _inspect(template, path)}
-    pending: list[tuple[str, Template, tuple[Path, ...], dict[str, Any]]] = [
-        ("", template, (path,), {})
-    ]
-    for prefix, parent, files, inherited in pending:  # The list grows during the loop.
-        for name, file in _local_stacks(parent, files[-1]):
-            stack, own_prefix = parent.resources[name], f"{prefix}{name}/"
-            reasons = inherited | section(stack, "Metadata", "shardlane", "acknowledged")
-            try:
-                _check_file(file, files, len(found))
-                arguments = section(stack, "Properties").get("Parameters")
-                child = parse_template(read_text(file), str(file)).nested_in(parent, arguments)
-                inner = _inspect(child, file)
-                pending.append((own_prefix, child, (*files, file), reasons))
-            except InputError as error:
-                inner = Inspected(unreadable=["Resources"], notes=[f"Resources: {error}"])
-            owners = (*inner.acknowledged, *inner.unreadable)
-            acknowledged = {each: reasons | inner.acknowledged.get(each, {}) for each in owners}
-            found[own_prefix] = replace(inner, acknowledged=acknowledged, is_nested=True)
+    return _Inspector({}).inspect(template, path)
+
+
+def inspect_assembly(folder: Path, files: list[Path]) -> dict[str, Inspected]:
+    """Inspects the templates of a cloud assembly.
+
+    A nested template is inspected separately only if no stack contains it.
+    """
+    templates = {file: parse_template(read_text(file), str(file)) for file in files}
+    inspector, found = _Inspector(templates), {}
+    for file in sorted(files, key=lambda each: each.name.endswith(_CDK_NESTED)):
+        # The CDK publishes equal templates as one asset, so they are compared by content.
+        if not file.name.endswith(_CDK_NESTED) or templates[file].document not in inspector.opened:
+            for prefix, each in inspector.inspect(templates[file], file).items():
+                found[f"{file.relative_to(folder)}: {prefix}"] = each
     return found
 
 
-def _inspect(template: Template, path: Path) -> Inspected:
-    opened = [name for name, _ in _local_stacks(template, path)]
-    return inspect_template(template, exported_services([template]), opened)
+class _Inspector:
+    """``assembly`` has the templates of a cloud assembly, if the input is one."""
 
+    def __init__(self, assembly: dict[Path, Template]) -> None:
+        self._assembly, self._exports = assembly, exported_services(assembly.values())
+        self._assets_in = cache(assets_in)
+        self.opened: list[dict[str, Any]] = []
+        """The documents of the assembly that were inspected as nested stacks."""
 
-def _local_stacks(template: Template, path: Path) -> Iterator[tuple[str, Path]]:
-    """Yields each stack's logical ID and file. As in SAM, a path starts at the parent's folder."""
-    for name, resource in template.resources.items():
-        setting = NESTED_STACKS.get(str(resource.get("Type")))
-        location = setting and section(resource, "Properties").get(setting)
-        if isinstance(location, str) and "://" not in location and "{{" not in location:
-            yield name, path.parent / location
+    def inspect(self, template: Template, path: Path) -> dict[str, Inspected]:
+        found = {"": self._inspect_one(template, path)}
+        pending: list[tuple[str, Template, tuple[Path, ...], dict[str, Any]]] = [
+            ("", template, (path,), {})
+        ]
+        for prefix, parent, files, inherited in pending:  # The list grows during the loop.
+            for name, file in self._local_stacks(parent, files[-1]):
+                stack = parent.resources[name]
+                own_prefix = f"{prefix}{short_name(name, parent.resources)}/"
+                reasons = inherited | section(stack, "Metadata", "shardlane", "acknowledged")
+                try:
+                    _check_file(file, files, len(found))
+                    arguments = section(stack, "Properties").get("Parameters")
+                    child = parse_template(read_text(file), str(file)).nested_in(parent, arguments)
+                    inner = self._inspect_one(child, file)
+                    pending.append((own_prefix, child, (*files, file), reasons))
+                except InputError as error:
+                    inner = Inspected(unreadable=["Resources"], notes=[f"Resources: {error}"])
+                owners = (*inner.acknowledged, *inner.unreadable)
+                accepted = {each: reasons | inner.acknowledged.get(each, {}) for each in owners}
+                found[own_prefix] = replace(
+                    inner, acknowledged=accepted, is_nested=True, alone=self._alone(file)
+                )
+        return found
+
+    def _alone(self, file: Path) -> Inspected | None:
+        """Inspects one of the assembly's nested templates without its parent's parameters."""
+        if file not in self._assembly or not file.name.endswith(_CDK_NESTED):
+            return None
+        self.opened.append(self._assembly[file].document)
+        return self._inspect_one(self._assembly[file], file)
+
+    def _inspect_one(self, template: Template, path: Path) -> Inspected:
+        opened = [name for name, _ in self._local_stacks(template, path)]
+        exports: dict[str, Services] = exported_services([template]) | self._exports
+        return inspect_template(template, exports, opened)
+
+    def _local_stacks(self, template: Template, path: Path) -> Iterator[tuple[str, Path]]:
+        """Yields each stack's logical ID and file. As in SAM, a path is relative to the parent."""
+        for name, resource in template.resources.items():
+            if (setting := NESTED_STACKS.get(str(resource.get("Type")))) is None:
+                continue
+            location = section(resource, "Properties").get(setting)
+            if isinstance(location, str) and "://" not in location and "{{" not in location:
+                yield name, path.parent / location
+            elif file := template_asset(location, self._assets_in(path.parent)):
+                yield name, file
 
 
 def _check_file(file: Path, ancestors: tuple[Path, ...], count: int) -> None:

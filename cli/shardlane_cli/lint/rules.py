@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from shardlane_cli.common.mappings import INFINITE, UNKNOWN
 from shardlane_cli.lint.inspected import Inspected, Reader
 from shardlane_cli.lint.template import section
+from shardlane_cli.lint.variables import rejected_variable
 
 MAX_READS_PER_S = 5
 """Per shard, shared by all polling readers. A standard mapping polls at least once per second."""
@@ -51,6 +52,7 @@ class Rule(NamedTuple):
 WARNINGS = (
     "few-retries",
     "policy-limits",
+    "invalid-variable",
     "unsupported-filter",
     "data-filter",
     "small-function",
@@ -113,9 +115,16 @@ RULES = {
         "With park, only an outage or a backlog reaches the mapping's limits, and Lambda then "
         "discards healthy records. With stop and drop, both limits keep one record from blocking "
         "its shard until later records expire.",
-        f"With park, set MaximumRetryAttempts to at least {MIN_PARK_RETRIES}, which last for an "
-        "outage of an hour, and MaximumRecordAgeInSeconds to -1. With stop or drop, limit both, "
-        "for example to 10 and 3600.",
+        f"With park, set MaximumRetryAttempts to at least {MIN_PARK_RETRIES} and "
+        "MaximumRecordAgeInSeconds to -1. That many retries last about an hour in a local "
+        "simulation, but AWS does not document the delay between them. With stop or drop, limit "
+        "both, for example to 10 and 3600.",
+    ),
+    "invalid-variable": Rule(
+        "shardlane raises SettingsError when the function is imported, so every invocation fails "
+        "and no record is handled.",
+        "Correct the function's environment variable. If its code does not pass the environment to "
+        "shardlane's failure_policy, acknowledge this rule.",
     ),
     "unsupported-filter": Rule(
         "Lambda supports Kinesis filters only on `data`, so a pattern on another field can discard "
@@ -206,6 +215,28 @@ def lint(
     inspected: Inspected, record_bytes: int = 1024, other_readers: int = 0
 ) -> list[LintFinding]:
     """Returns every finding, including acknowledged ones."""
+    alone = _problems(inspected.alone or Inspected(), record_bytes, other_readers)
+    own = [(names, rule) for names, rule, _ in alone]
+    return [
+        LintFinding(
+            ", ".join(names),
+            rule,
+            _renamed(inspected, problem),
+            RULES[rule].reason,
+            _renamed(inspected, RULES[rule].fix),
+            _reason(inspected, names, rule),
+            is_warning=(inspected.is_nested and (names, rule) not in own)
+            or rule in WARNINGS
+            or problem == _PROBABLY_ENDLESS,
+        )
+        for names, rule, problem in _problems(inspected, record_bytes, other_readers)
+    ]
+
+
+def _problems(
+    inspected: Inspected, record_bytes: int, other_readers: int
+) -> list[tuple[list[str], str, str]]:
+    """Returns the resources, the rule and the description of each finding."""
     problems = [
         ([reader.where], rule, problem)
         for reader in inspected.readers
@@ -222,18 +253,7 @@ def lint(
         for name, alarm in inspected.alarms.items()
         for metric in _metrics_without_dimensions(alarm)
     ]
-    return [
-        LintFinding(
-            ", ".join(names),
-            rule,
-            _renamed(inspected, problem),
-            RULES[rule].reason,
-            _renamed(inspected, RULES[rule].fix),
-            _reason(inspected, names, rule),
-            inspected.is_nested or rule in WARNINGS or problem == _PROBABLY_ENDLESS,
-        )
-        for names, rule, problem in problems
-    ]
+    return problems
 
 
 def _renamed(inspected: Inspected, text: str) -> str:
@@ -286,7 +306,9 @@ def _mapping_problems(reader: Reader, record_bytes: int) -> Iterator[tuple[str, 
 
 
 def _policy_problems(reader: Reader) -> Iterator[tuple[str, str]]:
-    """Finds the limits that ``KeyedConsumer`` rejects for the policy, or warns about."""
+    """Finds invalid variables, and the limits that ``KeyedConsumer`` rejects or warns about."""
+    if problem := rejected_variable(section(reader.variables)):
+        yield "invalid-variable", problem
     mapping, parks = reader.mapping, reader.policy == "park"
     if reader.policy not in ("park", "stop", "drop") or mapping.is_endless:
         return

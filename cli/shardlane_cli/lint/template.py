@@ -1,13 +1,14 @@
 """Loads a CloudFormation or SAM template and evaluates what is known before deployment.
 
-A parameter has the value that a parent template passes, or else its default. Anything else that
-depends on the deployment is ``UNKNOWN``.
+A parameter has the value that a parent template passes, or else its default. In a nested stack,
+those values also decide conditions. Anything else that depends on the deployment is ``UNKNOWN``.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import yaml
@@ -77,6 +78,11 @@ def section(value: Any, *path: str) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
+def parameter_text(value: Any) -> str:
+    """Returns the string that CloudFormation compares in ``Fn::Equals``."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
 class Template:
     """A template's resources, with loops expanded. ``path`` and ``text`` locate errors."""
 
@@ -93,6 +99,11 @@ class Template:
         """For a nested stack, the parent and its expression for each parameter that it passes."""
         passed = {name: parent.evaluate(each) for name, (parent, each) in self._arguments.items()}
         self._defaults = dict(_parameter_values(document, passed))
+        self._conditions: dict[str, bool | None] = {}
+        if arguments is not None:
+            with suppress(RecursionError):  # The remaining conditions stay unknown.
+                for name in section(document, "Conditions"):
+                    self._holds({"Condition": name})
         self._loop_values = 0
         self.resources = dict(self.entries(section(document, "Resources")))
 
@@ -104,26 +115,57 @@ class Template:
         passed = {
             name: (parent, value)
             for name, value in section(arguments).items()
-            if name in names and value not in (None, _NO_VALUE)
+            if name in names and parent.chosen(value) not in (None, _NO_VALUE)
         }
         return Template(self.document, self._path, self._text, passed)
 
     def origin(self, value: Any) -> tuple[Template, Any]:
         """Follows a reference to a parameter into the parent templates that pass it."""
+        value = self.chosen(value)
         parent, passed = self._arguments.get(_referenced_name(value), (None, None))
         return (self, value) if parent is None else parent.origin(passed)
 
+    def chosen(self, value: Any) -> Any:
+        """Returns the branch of an ``Fn::If`` whose condition is known, or else ``value``."""
+        match value:
+            case {"Fn::If": [str(name), first, second]} if self._conditions.get(name) is not None:
+                return self.chosen(first if self._conditions[name] else second)
+        return value
+
+    def _holds(self, test: Any) -> bool | None:
+        """Evaluates a condition. Returns None if it depends on the deployment."""
+        match test:
+            case {"Condition": str(name)}:
+                if name not in self._conditions:
+                    self._conditions[name] = None  # A condition that refers to itself is unknown.
+                    definition = section(self.document, "Conditions").get(name)
+                    self._conditions[name] = self._holds(definition)
+                return self._conditions[name]
+            case {"Fn::Equals": [_, _] as pair} if _NO_VALUE not in map(self.chosen, pair):
+                left, right = self.evaluate(pair)
+                if isinstance(left, str | int) and isinstance(right, str | int):
+                    return parameter_text(left) == parameter_text(right)
+            case {"Fn::Not": [inner]}:
+                return None if (result := self._holds(inner)) is None else not result
+            case {"Fn::And": list(parts)} | {"Fn::Or": list(parts)}:
+                results, decisive = set(map(self._holds, parts)), "Fn::Or" in test
+                if decisive in results or None not in results:
+                    return decisive if decisive in results else not decisive
+        return None
+
     def evaluate(self, value: Any) -> Any:
-        """Applies parameter defaults and removes ``AWS::NoValue``."""
+        """Applies parameter values and known conditions, and removes ``AWS::NoValue``."""
+        value = self.chosen(value)
         if isinstance(value, list):
-            return [self.evaluate(each) for each in value if each != _NO_VALUE]
+            return [self.evaluate(each) for each in value if self.chosen(each) != _NO_VALUE]
         if not isinstance(value, dict):
             return UNKNOWN if isinstance(value, str) and "{{resolve:" in value else value
         if isinstance(value.get("Ref"), str) and value["Ref"] in self._defaults:
             return self._defaults[value["Ref"]]
         if any(name == "Ref" or str(name).startswith("Fn::") for name in value):
             return UNKNOWN
-        return {name: self.evaluate(each) for name, each in value.items() if each != _NO_VALUE}
+        present = (each for each in value.items() if self.chosen(each[1]) != _NO_VALUE)
+        return {name: self.evaluate(each) for name, each in present}
 
     def referenced(self, value: Any) -> tuple[str, dict[str, Any]]:
         """Returns the logical ID and the resource that ``value`` refers to, or empty values."""

@@ -106,7 +106,7 @@ def _add_mapping(found: Inspected, plan: Plan, mapping: Resource) -> None:
         size=function_size(*map(function.get, ("timeout", "memory_size"))) if function else None,
         max_record_kib=integer(_stream(plan, mapping).get("max_record_size_in_kib")),
         may_be_endless=all(_may_be_unlimited(plan, mapping, values, name) for name in _LIMITS),
-        policy=_nested(function, "environment", "variables", "FAILURE_POLICY"),
+        variables=_nested(function, "environment", "variables"),
     )
     found.readers.append(reader)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from shardlane_cli.common.mappings import INFINITE, Mapping
+from shardlane_cli.common.mappings import INFINITE, Mapping, environment_error
 from shardlane_cli.stuck.diagnosis import LATE_MS, Facts, Finding, Status
 
 SLOW_MS = 10_000
@@ -162,7 +162,7 @@ def _unblock(facts: Facts) -> Iterator[Advice]:
             "To report failures per record, enable ReportBatchItemFailures on the mapping and use "
             "KeyedBatchProcessor in the function."
         )
-    if any(each.failing for each in facts.held):
+    if any(each.failing for each in facts.held) and not environment_error(facts.function):
         variables = (facts.function.get("Environment") or {}).get("Variables") or {}
         yield Advice(
             "The function parks bad records, and a hung one after repeated timeouts. If the shard "

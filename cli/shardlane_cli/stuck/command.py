@@ -21,7 +21,7 @@ from botocore.exceptions import ClientError
 from shardlane.clock import Clock, SystemClock
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane_cli.common.aws import Clients, account, account_words, add_account, read_optional
-from shardlane_cli.common.mappings import Mapping, counts, mappings_of
+from shardlane_cli.common.mappings import Mapping, counts, environment_error, mappings_of
 from shardlane_cli.common.records import StreamReader
 from shardlane_cli.common.terminal import (
     counted,
@@ -117,6 +117,8 @@ class FactReader:
     def _facts_of(self, mapping: Mapping, mappings: Sequence[Mapping]) -> Facts:
         unread: list[str] = []
         function = read_optional(unread, "function", _NOTHING, lambda: self._function(mapping))
+        if problem := environment_error(function):
+            unread.append(f"parking lot and policy: {problem}")
         facts = Facts(
             mapping=mapping,
             function=function,

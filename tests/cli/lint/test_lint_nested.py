@@ -111,6 +111,48 @@ def test_a_remote_template_is_only_noted(nested, lint):
     assert (status, "Child: nested stack not opened" in notes) == (0, True)
 
 
+def test_the_sam_example_passes_its_parameters(pytestconfig, tmp_path, capsys):
+    text = (pytestconfig.rootpath / "examples/sam/template.yaml").read_text("utf-8")
+    text = text.replace("../../docs", str(pytestconfig.rootpath / "docs"))
+    text = text.replace("Default: TRIM_HORIZON", "Default: LATEST")
+    text = text.replace("!Ref FilterPattern", """'{"eventName": ["INSERT"]}'""")
+    (tmp_path / "template.yaml").write_text(text, "utf-8")
+    assert main(["lint", "--strict", "--json", str(tmp_path / "template.yaml")]) == 1
+    out, err = capsys.readouterr()
+    assert [each["rule"] for each in json.loads(out)] == ["latest", "unsupported-filter"]
+    assert "known only at deployment" not in err
+
+
+IS_ON = {"Fn::Equals": [{"Ref": "Switch"}, True]}
+IS_UNKNOWN = {"Fn::Equals": [{"Ref": "AWS::Region"}, "eu-west-1"]}
+
+
+@pytest.mark.parametrize(
+    ("condition", "holds"),
+    [
+        (IS_ON, True),
+        ({"Fn::Not": [IS_ON]}, False),
+        ({"Fn::Or": [IS_UNKNOWN, IS_ON]}, True),
+        ({"Fn::And": [IS_UNKNOWN, {"Fn::Not": [IS_ON]}]}, False),
+        ({"Fn::And": [IS_ON, IS_ON]}, True),
+        ({"Fn::And": [IS_UNKNOWN, IS_ON]}, None),
+        ({"Fn::Not": [{"Condition": "C"}]}, None),
+        ({"Fn::Equals": [{"Ref": "AWS::NoValue"}, "text"]}, None),
+    ],
+    ids=str,
+)
+def test_passed_parameters_decide_conditions(condition, holds, lint, tmp_path):
+    child = {
+        "Parameters": {"Switch": {"Type": "String", "Default": "false"}},
+        "Conditions": {"C": condition},
+        "Resources": {"M": mapping(StartingPosition={"Fn::If": ["C", "LATEST", "TRIM_HORIZON"]})},
+    }
+    (tmp_path / "child.json").write_text(json.dumps(child))
+    _, findings, notes = lint({"Child": stack("child.json", Switch="true")}, "--strict")
+    assert findings == (["Child/M latest"] if holds else [])
+    assert ("known only at deployment" in notes) == (holds is None)
+
+
 def test_the_number_of_nested_stacks_is_limited(write, lint):
     for level in range(40):
         write(f"{level}.json", dict.fromkeys("AB", stack(f"{level + 1}.json")))

@@ -11,8 +11,10 @@ __all__ = ["lint"]
 ORDERS, INSERTS = {"data": {"type": ["order"]}}, {"eventName": ["INSERT"]}
 
 
-def environment(policy):
-    return {"Timeout": 30, "Environment": {"Variables": {"FAILURE_POLICY": policy}}}
+def environment(policy, **variables):
+    lot = {"PARKING_TABLE": {"Ref": "Table"}, "PARKING_CONSUMER": "billing"}
+    variables = {"FAILURE_POLICY": policy} | (lot if policy == "park" else {}) | variables
+    return {"Timeout": 30, "Environment": {"Variables": variables}}
 
 
 @pytest.mark.parametrize(
@@ -41,6 +43,31 @@ def test_limits_must_suit_the_policy(policy, retries, age_s, problem, lint):
     assert status == 0
     assert problem is None or f"FAILURE_POLICY is {policy}, but {problem} [" in remarks
     assert lint(resources, "--strict")[1] == (["M policy-limits"] if problem else [])
+
+
+@pytest.mark.parametrize(
+    ("policy", "variables", "problem"),
+    [
+        ("PARK", {}, "got 'PARK'"),
+        ("park ", {}, "got 'park '"),
+        ("retry", {"PARKING_TABLE": "parked"}, "got 'retry'"),
+        ("park", {"PARKING_TABLE": ""}, "PARKING_TABLE must be set"),
+        ("park", {"PARKING_CONSUMER": "order billing"}, "got 'order billing'"),
+        ("park", {"LATENCY_METRIC": "yes"}, "LATENCY_METRIC must be"),
+        ("park", {"LATENCY_METRIC": True, "PARKING_CONSUMER": {"Ref": "Name"}}, None),
+        ("retry", {}, None),
+    ],
+    ids=str,
+)
+def test_a_value_that_the_function_rejects_gets_a_warning(policy, variables, problem, lint):
+    resources = {
+        "F": resource("Lambda::Function", **environment(policy, **variables)),
+        "M": mapping(FunctionName={"Ref": "F"}, MaximumRetryAttempts=2000),
+    }
+    status, _, remarks = lint(resources)
+    assert status == 0
+    assert problem is None or problem in remarks
+    assert lint(resources, "--strict")[1] == (["M invalid-variable"] if problem else [])
 
 
 def test_a_sam_function_inherits_its_policy(lint):

@@ -20,10 +20,14 @@ class SynthesizedApp:
         resources: Json,
         *,
         assets: tuple[str, ...] = (),
+        nested: dict[str, Json] | None = None,
         outputs: Json | None = None,
         **sections: Any,
     ) -> SynthesizedApp:
-        """Each asset is a folder with an empty ``app.py``, at the key ``NAME.zip``."""
+        """Each asset is a folder with an empty ``app.py``, at the key ``NAME.zip``.
+
+        ``nested`` has the templates that ``nested_stack`` can name.
+        """
         template = {"Resources": resources, "Outputs": outputs or {}} | sections
         self._write(f"{name}.template.json", template)
         files = {}
@@ -33,6 +37,12 @@ class SynthesizedApp:
             files[asset] = {
                 "source": {"path": f"asset.{asset}", "packaging": "zip"},
                 "destinations": {"current": {"bucketName": "b", "objectKey": f"{asset}.zip"}},
+            }
+        for child, content in (nested or {}).items():
+            self._write(f"{child}.nested.template.json", content)
+            files[child] = {
+                "source": {"path": f"{child}.nested.template.json", "packaging": "file"},
+                "destinations": {"current": {"bucketName": "b", "objectKey": f"{child}.json"}},
             }
         self._write(f"{name}.assets.json", {"files": files})
         self._artifacts[name] = {
@@ -73,6 +83,12 @@ def mapping(source: Any, of: Any, **properties: Any) -> Json:
         "Properties": {"EventSourceArn": source, "FunctionName": of, "StartingPosition": "LATEST"}
         | properties,
     }
+
+
+def nested_stack(template: str, **parameters: Any) -> Json:
+    url = {"Fn::Join": ["", ["https://s3.", ref("AWS::URLSuffix"), f"/b/{template}.json"]]}
+    properties = {"TemplateURL": url, "Parameters": parameters}
+    return {"Type": "AWS::CloudFormation::Stack", "Properties": properties}
 
 
 def attribute(logical_id: str, name: str = "Arn") -> Json:

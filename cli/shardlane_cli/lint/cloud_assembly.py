@@ -1,0 +1,59 @@
+"""Finds the templates of nested stacks in a CDK cloud assembly, such as ``cdk.out``.
+
+The CDK publishes a nested template as an asset. Its ``TemplateURL`` therefore ends with an S3
+object key, which the assembly's asset manifests map to a local file.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from shardlane_cli.common.files import InputError, read_json
+from shardlane_cli.lint.template import section
+
+_GENERATED_ID = re.compile(r"(\w+?)NestedStack\w*NestedStackResource[0-9A-F]{8}")
+
+
+def assets_in(folder: Path) -> dict[str, Path]:
+    """Returns the assets of all stacks in ``folder``, by object key."""
+    files: dict[str, Path] = {}
+    for manifest in sorted(folder.glob("*.assets.json")):
+        with suppress(InputError):  # Its nested stacks are then reported as not opened.
+            files |= asset_files(read_json(manifest), folder)
+    return files
+
+
+def asset_files(manifest: Any, folder: Path) -> dict[str, Path]:
+    """Maps the object keys in the content of an ``*.assets.json`` to paths below ``folder``."""
+    files = {}
+    for asset in section(manifest, "files").values():
+        path = section(asset, "source").get("path")
+        for destination in section(asset, "destinations").values():
+            if isinstance(key := section(destination).get("objectKey"), str) and path:
+                files[key] = folder / str(path)
+    return files
+
+
+def template_asset(url: Any, assets: Mapping[str, Path]) -> Path | None:
+    """Returns the file that is published at a ``TemplateURL``, if it is one of ``assets``."""
+    match url:
+        case str(text) | {"Fn::Sub": str(text)} | {"Fn::Join": [_, [*_, str(text)]]}:
+            return next((file for key, file in assets.items() if text.endswith(f"/{key}")), None)
+    return None
+
+
+def short_name(logical_id: str, resources: Mapping[str, Any]) -> str:
+    """Returns ``Billing`` for ``BillingNestedStackBillingNestedStackResource1A2B3C4D``.
+
+    The logical ID stays as it is if the short form would be ambiguous among ``resources``.
+    """
+
+    def shortened(name: str) -> str:
+        return found[1] if (found := _GENERATED_ID.fullmatch(name)) else name
+
+    is_unique = [*map(shortened, resources)].count(shortened(logical_id)) == 1
+    return shortened(logical_id) if is_unique else logical_id

@@ -1,0 +1,85 @@
+"""``lint`` passes a CDK stack's parameters to the nested templates in its cloud assembly."""
+
+import json
+
+import pytest
+
+from shardlane_cli.lint.template import parse_document
+from shardlane_cli.main import main
+from tests.cli.lint.test_lint_templates import mapping, resource
+from tests.lab.aws.synthesized_app import SynthesizedApp, attribute, nested_stack, ref
+
+BILLING = "BillingNestedStackBillingNestedStackResource1A2B3C4D"
+
+
+@pytest.fixture
+def lint(tmp_path, capsys):
+    def run(*options, path=""):
+        status = main(["lint", str(tmp_path / path), *options])
+        lines = capsys.readouterr().out.splitlines()
+        return status, [each for each in lines if not each.startswith(" ")]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("folder", "path", "prefix"),
+    [
+        ("", "", "S.template.json: "),
+        ("assembly-Prod", "", "assembly-Prod/S.template.json: "),
+        ("", "S.template.json", ""),
+    ],
+)
+def test_risky_parameters_of_the_published_template_are_warnings(
+    folder, path, prefix, lint, tmp_path, pytestconfig
+):
+    text = (pytestconfig.rootpath / "docs/snippet/keyed-consumer.yaml").read_text("utf-8")
+    variables = {"FAILURE_POLICY": "park", "PARKING_TABLE": "t", "PARKING_CONSUMER": "c"}
+    resources = {
+        "Stream": resource("Kinesis::Stream"),
+        "F": resource("Lambda::Function", Environment={"Variables": variables}),
+        BILLING: nested_stack(
+            "consumer",
+            FunctionName=ref("F"),
+            StreamArn=attribute("Stream"),
+            StartingPosition="LATEST",
+            MaximumRetryAttempts="100",
+            FilterPattern1='{"eventName": ["INSERT"]}',
+        ),
+    }
+    (tmp_path / folder).mkdir(exist_ok=True)
+    nested = {"consumer": parse_document(text, "template")}
+    SynthesizedApp(tmp_path / folder).stack("S", resources, nested=nested)
+
+    status, (*findings, summary) = lint("--strict", path=path)
+
+    assert (status, summary) == (1, "4 findings in 1 Kinesis mapping")
+    assert all(each.startswith(f"{prefix}Billing/Mapping: ") for each in findings)
+    rules = [each.rpartition(" ")[2] for each in findings]
+    assert rules == ["[latest]", "[policy-limits]", "[unsupported-filter]", "[small-function]"]
+    assert lint(path=path)[0] == 0
+
+
+def test_a_finding_of_the_nested_template_itself_fails_the_check(lint, tmp_path):
+    child = {"Resources": {"M": mapping(StartingPosition="LATEST")}}
+    SynthesizedApp(tmp_path).stack("S", {"Child": nested_stack("child")}, nested={"child": child})
+    status, lines = lint()
+    assert (status, lines[-1]) == (1, "1 finding in 1 Kinesis mapping")
+
+
+def test_each_mapping_is_counted_once(lint, tmp_path):
+    """The CDK writes a file for each of two equal templates, but publishes only one."""
+    child, unused = {"Resources": {"M": mapping()}}, {"Resources": {"N": mapping()}}
+    stacks = {"A": nested_stack("a"), "B": nested_stack("a")}
+    SynthesizedApp(tmp_path).stack("S", stacks, nested={"a": child, "b": child, "c": unused})
+    assert lint()[1][-1] == "0 findings in 3 Kinesis mappings"
+
+
+@pytest.mark.parametrize("manifest", ["{", "[]", json.dumps({"files": {"a": {"source": 1}}})])
+def test_a_damaged_asset_manifest_leaves_the_stack_unopened(manifest, lint, tmp_path):
+    child = {"Resources": {"M": mapping()}}
+    SynthesizedApp(tmp_path).stack("S", {"Child": nested_stack("child")}, nested={"child": child})
+    (tmp_path / "S.assets.json").write_text(manifest)
+    status, lines = lint()
+    assert (status, lines[-1]) == (0, "0 findings in 1 Kinesis mapping")
+    assert "Child: nested stack not opened" in lines[0]
