@@ -98,6 +98,11 @@ def add_confirmation(parser: argparse.ArgumentParser) -> None:
     add("--yes", action="store_true", help="skip the confirmation prompt")
 
 
+def predict_failure(cause: str) -> None:
+    """Ends a dry run's report of what the real command would leave incomplete."""
+    print(wrapped(f"Without --dry-run, {cause} would make the command exit with 1."), flush=True)
+
+
 def agreed(question: str, *, yes: bool) -> bool:
     """Asks the user to confirm a change, unless ``yes`` confirms it in advance."""
     if yes:

@@ -15,6 +15,7 @@ from shardlane_cli.common.terminal import (
     agreed,
     counted,
     moment,
+    predict_failure,
     shown_key,
     wrapped,
 )
@@ -62,6 +63,8 @@ def execute(given: argparse.Namespace) -> int:
             return 1
         names = {*selection.names, *(key.key for key in keys.values())}
         has_related = _report_related(given, lot, names)
+        if has_related and given.dry_run:
+            predict_failure("the keys that are not included")
     print(REMAINING_COPIES)
     return 0 if given.dry_run or (is_complete and not has_related) else 1
 

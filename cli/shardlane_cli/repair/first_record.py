@@ -35,7 +35,7 @@ from shardlane_cli.repair import holds
 from shardlane_cli.repair.batch_holds import BatchHolds
 from shardlane_cli.repair.differences import Differences
 from shardlane_cli.repair.failing import readable_payload
-from shardlane_cli.repair.new_file import write_new_file, writing
+from shardlane_cli.repair.new_file import check_new_file, write_new_file, writing
 
 _REJECTIONS = {
     ReplaceResult.BUSY: (
@@ -43,6 +43,7 @@ _REJECTIONS = {
     ),
     ReplaceResult.CHANGED: "the key's first record changed in the meantime. Inspect the key again.",
 }
+_BACKUP_ADVICE = "Nothing was changed; choose another file with --save-original"
 _SHARED_ERROR_WARNING = (
     "Warning: this error belongs to a call with several records, so another record may be the "
     "cause. To find out, first redrive this key alone."
@@ -96,10 +97,11 @@ class FirstRecord:
         differences = Differences(show_values=given.show_values)
         differences.add(original, payload)
         print(f"\n{differences.table()}", flush=True)
-        if not self._confirm("replace the payload and redrive the key"):
-            return None
         is_applied = self._head.replaced_ms and payload == original
-        self._save(None if is_applied else original)
+        to_save = None if is_applied else original
+        if not self._confirm("replace the payload and redrive the key", to_save):
+            return None
+        self._save(to_save)
         self._batch_holds.take_over()
         outcome = replace_first(store, self._head, payload)
         for wait_s in holds.BUSY_WAITS_S:
@@ -118,7 +120,8 @@ class FirstRecord:
         if is_shared_error(self._head.reason):
             print(wrapped(_SHARED_ERROR_WARNING), flush=True)
         warning = " without a backup" if original is None else ""
-        if not self._confirm(f"redrive the key, permanently deleting this record{warning}"):
+        what = f"redrive the key, permanently deleting this record{warning}"
+        if not self._confirm(what, original):
             return None
         if not self._is_confirmed(self._lot.head(self._key)):
             raise ShardlaneError(
@@ -153,17 +156,19 @@ class FirstRecord:
     def _is_confirmed(self, head: Parked | None) -> bool:
         return head is not None and head.rev == self._head.rev
 
-    def _confirm(self, what: str) -> bool:
+    def _confirm(self, what: str, original: bytes | None) -> bool:
         self._batch_holds.announce()
         if self._given.dry_run:
+            with writing(self._backup, "the original payload", _BACKUP_ADVICE):
+                if original is not None and not _contains(self._backup, original):
+                    check_new_file(self._backup)
             print(f"Dry run: would {what}.")
             return False
         return agreed(f"{what.capitalize()}?", yes=self._given.yes)
 
     def _save(self, original: bytes | None) -> None:
         """Writes the backup and the marker, unless an earlier attempt has written them."""
-        advice = "Nothing was changed; choose another file with --save-original"
-        with writing(self._backup, "the original payload", advice):
+        with writing(self._backup, "the original payload", _BACKUP_ADVICE):
             if original is not None and not _contains(self._backup, original):
                 write_new_file(self._backup, [original])
             if not _contains(self._marker, place := self._head.place.encode()):

@@ -44,6 +44,15 @@ def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
             os.close(directory)
 
 
+def check_new_file(path: Path) -> None:
+    """Raises the ``OSError`` that ``write_new_file`` would raise for the path, without writing."""
+    _require_absent(path)
+    if not path.parent.is_dir():
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    if not os.access(path.parent, os.W_OK):
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+
 @contextmanager
 def writing(path: FilePath, what: str, advice: str) -> Iterator[None]:
     """Turns a failure to write ``what`` into an ``InputError``."""

@@ -23,14 +23,14 @@ from shardlane.parking.stores import Parked, ParkedKey
 from shardlane_cli.common.aws import Clients
 from shardlane_cli.common.concurrency import concurrently
 from shardlane_cli.common.files import InputError
-from shardlane_cli.common.terminal import Progress, agreed, counted, wrapped
+from shardlane_cli.common.terminal import Progress, agreed, counted, predict_failure, wrapped
 from shardlane_cli.common.text import printable
 from shardlane_cli.lot.location import Lot
 from shardlane_cli.lot.reasons import Summary
 from shardlane_cli.redrive.keys import KeyRedrive
 from shardlane_cli.repair.batch_holds import BatchHolds
 from shardlane_cli.repair.holds import edit_keys
-from shardlane_cli.repair.new_file import write_new_file, writing
+from shardlane_cli.repair.new_file import check_new_file, write_new_file, writing
 from shardlane_cli.repair.record_file import RecordId, format_line, read_records
 from shardlane_cli.repair.spool import Span, Spool
 
@@ -111,9 +111,10 @@ class Plan:
         ``details`` describes the accepted changes before the confirmation.
         """
         pending = [each for each in self.changes if each.id in self._originals]
-        _report([each for each in self.changes if each.id not in self._originals])
-        if given.dry_run and self._incomplete():
-            print("Without --dry-run, these records make the command exit with 1.")
+        others = [each for each in self.changes if each.id not in self._originals]
+        _report(others)
+        if given.dry_run and (count := sum(each.status in _INCOMPLETE for each in others)):
+            predict_failure(f"{counted(count, 'record')} that cannot be changed")
         parked = self._keys_to_redrive()
         if pending:
             errors = self._summary.table(SystemClock.wall_ms(), "RECORDS")
@@ -130,6 +131,8 @@ class Plan:
         holds = BatchHolds(given, self.lot, affected.values())
         holds.announce()
         if given.dry_run:
+            if pending and given.backup:
+                self._back_up(given.backup, is_dry_run=True)
             print(f"Dry run: would {what}.")
             return 0
         if not agreed(f"{what.capitalize()}?", yes=given.yes):
@@ -159,14 +162,20 @@ class Plan:
         digest = hashlib.sha256(repr(sorted(self._originals)).encode()).hexdigest()
         return Path(f"backup-{digest[:12]}.jsonl")
 
-    def _back_up(self, path: Path) -> None:
+    def _back_up(self, path: Path, *, is_dry_run: bool = False) -> None:
+        """A dry run only checks that the backup could be saved."""
         advice = "Nothing was changed; choose another file with --backup"
         with writing(path, "the backup", advice):
-            if not path.exists():
+            if path.exists():
+                if not self._is_saved_in(path):
+                    problem = f"the file exists and lacks the original records. {advice}"
+                    raise InputError(path, problem)
+            elif is_dry_run:
+                check_new_file(path)
+            else:
                 write_new_file(path, (self.spool.read(at) for at, _ in self._originals.values()))
-            elif not self._is_saved_in(path):
-                raise InputError(path, f"the file exists and lacks the original records. {advice}")
-        print(printable(f"The original records are saved in {path}"), flush=True)
+        if not is_dry_run:
+            print(printable(f"The original records are saved in {path}"), flush=True)
 
     def _is_saved_in(self, path: Path) -> bool:
         try:

@@ -18,7 +18,7 @@ from shardlane.parking.editing import has_failed
 from shardlane.parking.stores import Parked
 from shardlane_cli.common.aws import account
 from shardlane_cli.common.files import FilePath, InputError
-from shardlane_cli.common.terminal import add_confirmation, counted, wrapped
+from shardlane_cli.common.terminal import add_confirmation, counted, predict_failure, wrapped
 from shardlane_cli.lot.location import Lot, add_lot
 from shardlane_cli.lot.selection import OPTIONS, Selection, add_selection
 from shardlane_cli.redrive.keys import add_wait
@@ -75,6 +75,8 @@ def execute(given: argparse.Namespace) -> int:
                 plan.accept(change, record, readable_payload(plan.lot, record))
         exit_code = plan.execute("skip", given, clients) if plan.changes else 0
         remaining = _report_others(plan, selection, given) if is_resumed else failing.undecided
+        if remaining and given.dry_run:
+            predict_failure(f"{counted(len(remaining), 'key')} that cannot be skipped")
         return 1 if remaining and not given.dry_run else exit_code
 
 

@@ -40,6 +40,7 @@ def holder(incident):
 @pytest.mark.parametrize("command", COMMANDS)
 def test_only_the_confirmed_flag_takes_over(incident, command):
     hold(incident, BATCH)
+    assert f"add {FLAG}" in incident.run(*command, "--dry-run")
     assert f"add {FLAG}" in incident.run(*command, "--yes", status=1)
     assert "out of order" in incident.run(*command, FLAG, "--dry-run")
     assert "pass --yes" in incident.run(*command, FLAG, status=None)
