@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -15,36 +16,71 @@ from pathlib import Path
 from typing import Any
 
 from shardlane_cli.common.files import InputError, read_json
+from shardlane_cli.lint.cloud_assembly import asset_files
 from shardlane_lab.errors import AssemblyError, TemplateError
+from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION
+
+MAX_VARIABLE_CHARACTERS = 30_000
+"""Windows limits a variable to 32,767 characters, and Linux to 128 KiB."""
+_USE_THE_CLI = (
+    "If the app works with the CDK CLI, run `npx aws-cdk@latest synth` and pass --assembly cdk.out."
+)
+_PYTHON = re.compile(r"^\s*(?:python|python3|\.venv/bin/python)(?=\s|$)")
 
 
 def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None) -> Path:
     """Runs the app of the folder ``app`` (the one with ``cdk.json``) and returns ``outdir``.
 
-    ``context`` goes over that of ``cdk.json``, as ``-c`` does. Raises ``AssemblyError``.
+    As with the CDK CLI, ``context`` overrides that of ``cdk.json``, which overrides
+    ``cdk.context.json``. The default account and Region are the local ones, unless the environment
+    sets them. Raises ``AssemblyError``.
     """
     config = _config(app)
+    values = {**_cached_context(app), **config.get("context", {}), **(context or {})}
     if shutil.which("node") is None:
         raise AssemblyError(
             "the AWS CDK needs Node.js 22 or later, and `node` is not on the PATH: install it"
         )
-    environment = os.environ | {
+    environment = {
+        "CDK_DEFAULT_ACCOUNT": LOCAL_ACCOUNT,
+        "CDK_DEFAULT_REGION": LOCAL_REGION,
+        **os.environ,
         "CDK_OUTDIR": str(outdir.resolve()),
-        "CDK_CONTEXT_JSON": json.dumps({**config.get("context", {}), **(context or {})}),
         "CDK_VALIDATION": "false",  # takes 7 s of CPU; `cdk deploy` still looks for mistakes
     }
     with _locked(outdir):
         done = subprocess.run(
             _command(config["app"]),
+            shell=True,  # `cdk init` writes a command with &&, and the CDK CLI uses a shell too.
             cwd=app,
-            env=environment,
+            env=environment | _context_variables(values, outdir),
             capture_output=True,
             text=True,
+            errors="replace",
             check=False,
         )
     if done.returncode != 0:
-        raise AssemblyError(f"{app}: `{config['app']}` failed:\n{done.stderr.strip()}")
+        output = "\n".join(filter(None, (done.stdout.strip(), done.stderr.strip())))
+        raise AssemblyError(f"{app}: `{config['app']}` failed:\n{output}\n{_USE_THE_CLI}")
     return outdir
+
+
+def _cached_context(app: Path) -> dict[str, Any]:
+    path = app / "cdk.context.json"
+    values = read_json(path) if path.is_file() else {}
+    if not isinstance(values, dict):
+        raise AssemblyError(f"{path} must contain a JSON object, got {type(values).__name__}")
+    return values
+
+
+def _context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, str]:
+    """Passes a context that is too large for a variable in a file, as the CDK CLI does."""
+    text = json.dumps(context)
+    if len(text) <= MAX_VARIABLE_CHARACTERS:
+        return {"CDK_CONTEXT_JSON": text}
+    file = outdir.resolve() / "context-overflow.json"
+    file.write_text(text, encoding="utf-8")
+    return {"CDK_CONTEXT_JSON": "{}", "CONTEXT_OVERFLOW_LOCATION_ENV": str(file)}
 
 
 @contextmanager
@@ -74,13 +110,13 @@ def _config(app: Path) -> dict[str, Any]:
     return config
 
 
-def _command(app_command: str) -> list[str]:
-    """The app's command; a plain ``python`` is the interpreter that runs the lab, which has the
-    CDK installed even where no virtual environment is active."""
-    words = shlex.split(app_command)
-    if words and words[0] in ("python", "python3", ".venv/bin/python"):
-        words[0] = sys.executable
-    return words
+def _command(app_command: str) -> str:
+    """Replaces a plain ``python`` with the lab's interpreter.
+
+    That interpreter has the CDK even if no virtual environment is active.
+    """
+    python = f'"{sys.executable}"' if sys.platform == "win32" else shlex.quote(sys.executable)
+    return _PYTHON.sub(lambda _: python, app_command)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +129,8 @@ class Stack:
     """Object key (the template's ``S3Key``) to the asset's folder or file."""
     folder: Path = Path()
     """The cloud assembly that contains the stack."""
+    parent: tuple[Stack, str] | None = None
+    """For a nested stack, its parent and the logical ID of its resource there."""
 
     @property
     def resources(self) -> Mapping[str, Mapping[str, Any]]:
@@ -101,7 +139,7 @@ class Stack:
 
 
 def read_stacks(folder: Path) -> tuple[Stack, ...]:
-    """In the manifest's order. Raises ``TemplateError`` if ``folder`` holds no assembly."""
+    """Returns the top-level stacks. Raises ``TemplateError`` if ``folder`` has none."""
     manifest = _read(folder / "manifest.json")
     stacks = [
         _stack(folder, artifact_id, artifact["properties"])
@@ -109,8 +147,24 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
         if artifact.get("type") == "aws:cloudformation:stack"
     ]
     if not stacks:
-        raise TemplateError(f"{folder / 'manifest.json'} lists no stacks")
+        stages = " or ".join(f"--assembly {each}" for each in stage_folders(folder))
+        advice = f"; to run a stage, pass {stages}" if stages else ""
+        raise TemplateError(f"{folder / 'manifest.json'} lists no stacks{advice}")
     return tuple(stacks)
+
+
+def stage_folders(folder: Path) -> list[Path]:
+    """Returns the cloud assembly of each ``Stage``, whose stacks ``read_stacks`` omits."""
+    return [
+        folder / artifact["properties"]["directoryName"]
+        for artifact in _read(folder / "manifest.json").get("artifacts", {}).values()
+        if artifact.get("type") == "cdk:cloud-assembly"
+    ]
+
+
+def missing_lookups(folder: Path) -> list[str]:
+    """Returns the context keys that the app looked up, and that only an account can supply."""
+    return [each["key"] for each in _read(folder / "manifest.json").get("missing", ())]
 
 
 def synthesis_warnings(folder: Path, warning_id: str) -> Iterator[str]:
@@ -136,14 +190,7 @@ def _stack(folder: Path, artifact_id: str, properties: Mapping[str, Any]) -> Sta
 
 def _assets(folder: Path, artifact_id: str) -> dict[str, Path]:
     path = folder / f"{artifact_id}.assets.json"
-    if not path.is_file():
-        return {}
-    return {
-        destination["objectKey"]: folder / asset["source"]["path"]
-        for asset in _read(path).get("files", {}).values()
-        for destination in asset.get("destinations", {}).values()
-        if "path" in asset.get("source", {})
-    }
+    return asset_files(_read(path), folder) if path.is_file() else {}
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from shardlane_cli.lint.template import parameter_text
 from shardlane_lab.aws.assembly import Stack
 from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, function_arn
 from shardlane_lab.errors import TemplateError
@@ -30,11 +32,13 @@ _TYPES: Mapping[str, tuple[str, str]] = {
 """Where a type keeps the name that the author chose, and its ARN. The service puts the time of its
 making at the end of a stream consumer's ARN, which no template knows: here it is 0."""
 _REF_IS_ARN = ("AWS::SNS::Topic", "AWS::Kinesis::StreamConsumer", "AWS::Lambda::LayerVersion")
+_MAX_BUCKET_NAME, _MAX_QUEUE_NAME = 63, 80
 _NO_VALUE = object()
 """``AWS::NoValue``: the property that has it is left out."""
 Properties = Mapping[str, Any]
 MAPPING = "AWS::Lambda::EventSourceMapping"
 FUNCTION = "AWS::Lambda::Function"
+NESTED_STACK = "AWS::CloudFormation::Stack"
 _VARIABLE = re.compile(r"\$\{(!?)([^}]+)\}")
 
 
@@ -53,35 +57,40 @@ class Resolver:
         self.region = region
         self.account = account
         self._stacks = stacks
-        self._exports = {
-            self.resolve(stack, output["Export"]["Name"]): (stack, output["Value"])
-            for stack in stacks
-            for output in stack.template.get("Outputs", {}).values()
-            if "Export" in output
-        }
+        self._exports: dict[str, tuple[Stack, Any]] = {}
+        for stack in stacks:
+            for output in stack.template.get("Outputs", {}).values():
+                with suppress(TemplateError):  # Only an import of this value has to fail.
+                    if "Export" in output:
+                        name = self.resolve(stack, output["Export"]["Name"])
+                        self._exports[name] = stack, output["Value"]
 
     def of(
-        self,
-        *types: str,
-        wanted: Callable[[Stack, Properties], bool] = lambda *_: True,
-        names: Collection[str] | None = None,
+        self, *types: str, wanted: Callable[[Stack, Properties], bool] = lambda *_: True
     ) -> Iterator[tuple[Stack, str, Properties]]:
-        """Resources of these types, in the templates' order, with their properties resolved.
-        ``wanted`` sees them unresolved, so that what is not wanted need not be understood."""
+        """Yields the resources of these types in template order, with resolved properties.
+
+        ``wanted`` receives the unresolved properties, so an unwanted resource cannot fail.
+        """
         for stack in self._stacks:
             for logical_id, resource in stack.resources.items():
                 if (
                     resource["Type"] in types
                     and self.exists(stack, logical_id)
                     and wanted(stack, resource.get("Properties", {}))
-                    and (names is None or self.name(stack, logical_id) in names)
                 ):
                     yield stack, logical_id, self.properties(stack, logical_id)
 
-    def properties(self, stack: Stack, logical_id: str) -> dict[str, Any]:
-        """The resource's properties, resolved, but for what an alarm does: that may be anywhere.
-        Raises ``TemplateError`` naming the resource."""
-        given = stack.resources[logical_id].get("Properties", {}).items()
+    def properties(
+        self, stack: Stack, logical_id: str, only: Collection[str] | None = None
+    ) -> dict[str, Any]:
+        """Resolves a resource's properties, or ``only`` some of them.
+
+        An alarm's actions are omitted, because they can refer to anything. Raises
+        ``TemplateError`` with the name of the resource.
+        """
+        properties = stack.resources[logical_id].get("Properties", {})
+        given = [each for each in properties.items() if only is None or each[0] in only]
         try:
             resolved = self.resolve(stack, {k: v for k, v in given if not k.endswith("Actions")})
         except TemplateError as error:
@@ -90,7 +99,9 @@ class Resolver:
         return resolved
 
     def exists(self, stack: Stack, logical_id: str) -> bool:
-        """False for a resource whose ``Condition`` does not hold."""
+        """Whether the conditions of the resource and of the stacks that contain it hold."""
+        if stack.parent is not None and not self.exists(*stack.parent):
+            return False
         condition = stack.resources[logical_id].get("Condition")
         return condition is None or self._condition(stack, condition)
 
@@ -99,7 +110,12 @@ class Resolver:
         kind, properties = self._resource(stack, logical_id)
         chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
         made = f"{stack.name}-{logical_id}"
-        return str(chosen or (made.lower() if kind == "AWS::S3::Bucket" else made))
+        if kind == "AWS::S3::Bucket":
+            made = made[-_MAX_BUCKET_NAME:].lstrip("-").lower()
+        elif kind == "AWS::SQS::Queue":
+            is_fifo = parameter_text(self.resolve(stack, properties.get("FifoQueue"))) == "true"
+            made = (made + ".fifo" * is_fifo)[-_MAX_QUEUE_NAME:]
+        return str(chosen or made)
 
     def arn(self, stack: Stack, logical_id: str) -> str:
         kind, properties = self._resource(stack, logical_id)
@@ -158,6 +174,8 @@ class Resolver:
             case "Fn::Split":
                 separator, text = self._resolve(stack, argument)
                 return str(text).split(separator)
+            case "Fn::FindInMap":
+                return _find_in_map(stack, self._resolve(stack, argument[:3]))
             case "Fn::If":
                 condition, then, otherwise = argument
                 return self._resolve(
@@ -178,11 +196,8 @@ class Resolver:
         }
         if name in pseudo:
             return pseudo[name]
-        parameter = stack.template.get("Parameters", {}).get(name)
-        if parameter is not None:
-            if "Default" not in parameter:
-                raise TemplateError(f"the parameter {name!r} has no default")
-            return parameter["Default"]
+        if name in stack.template.get("Parameters", {}):
+            return self._parameter(stack, name)
         kind, properties = self._resource(stack, name)
         if kind in ("AWS::Lambda::Alias", "AWS::Lambda::Version"):
             function = function_name_of(self.resolve(stack, properties["FunctionName"]))
@@ -194,13 +209,36 @@ class Resolver:
             return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{stack.name}/{name}"))
         return self.arn(stack, name) if kind in _REF_IS_ARN else self.name(stack, name)
 
+    def _parameter(self, stack: Stack, name: str) -> Any:
+        """Returns the value that the parent stack passes, or else the default."""
+        declared, value = stack.template["Parameters"][name], None
+        if stack.parent is not None:
+            parent, logical_id = stack.parent
+            _, properties = self._resource(parent, logical_id)
+            value = self.resolve(parent, properties.get("Parameters", {}).get(name))
+        if value is None and (value := declared.get("Default")) is None:
+            raise TemplateError(f"the parameter {name!r} has no default")
+        if "List" in declared.get("Type", "") and isinstance(value, str):
+            return [each.strip() for each in value.split(",")]
+        return value
+
+    def _output(self, parent: Stack, logical_id: str, name: str) -> Any:
+        for stack in self._stacks:
+            if stack.parent and stack.parent[0] is parent and stack.parent[1] == logical_id:
+                if name not in (outputs := stack.template.get("Outputs", {})):
+                    raise TemplateError(f"the nested stack {stack.name} has no output {name!r}")
+                return self._resolve(stack, outputs[name]["Value"])
+        raise TemplateError(f"the output {name!r} belongs to a nested stack that is not loaded")
+
     def _queue_url(self, stack: Stack, logical_id: str) -> str:
         """No host of the internet: a client without an endpoint of its own goes nowhere."""
         name = self.name(stack, logical_id)
         return f"http://sqs.{self.region}.localhost/{self.account}/{name}"
 
-    def _get_att(self, stack: Stack, logical_id: str, name: str) -> str:
+    def _get_att(self, stack: Stack, logical_id: str, name: str) -> Any:
         kind, properties = self._resource(stack, logical_id)
+        if kind == NESTED_STACK and name.startswith("Outputs."):
+            return self._output(stack, logical_id, name.removeprefix("Outputs."))
         if name in ("Arn", "ConsumerARN", "TopicArn") and kind in _TYPES:
             return self.arn(stack, logical_id)
         if name == _TYPES.get(kind, ("",))[0]:
@@ -250,7 +288,7 @@ class Resolver:
                 return self._condition(stack, argument)
             case "Fn::Equals":
                 left, right = self._resolve(stack, argument)
-                return bool(left == right)
+                return parameter_text(left) == parameter_text(right)
             case "Fn::Not":
                 return not self._holds(stack, argument[0])
             case "Fn::And":
@@ -258,6 +296,15 @@ class Resolver:
             case "Fn::Or":
                 return any(self._holds(stack, item) for item in argument)
         raise TemplateError(f"the condition function {name} is not supported locally")
+
+
+def _find_in_map(stack: Stack, keys: Sequence[Any]) -> Any:
+    found = stack.template.get("Mappings", {})
+    for key in keys:
+        if key not in found:
+            raise TemplateError(f"Fn::FindInMap finds no entry for {keys}")
+        found = found[key]
+    return found
 
 
 def function_name_of(arn_or_name: str) -> str:

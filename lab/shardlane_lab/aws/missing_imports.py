@@ -9,6 +9,7 @@ usually optional.
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -46,6 +47,17 @@ def missing_imports(function: FunctionConfig) -> dict[str, str]:
         elif module == package and not any(_has_without_source(root, package) for root in roots):
             missing[package] = origin
     return dict(sorted(missing.items()))
+
+
+def packaged_powertools(function: FunctionConfig) -> str | None:
+    """Returns the version of Powertools that the function's own copy of shardlane would import."""
+    roots = _search_path(function)
+    source = _source("aws_lambda_powertools.shared.version", roots)
+    if source is None or _source("shardlane", roots) is None:
+        return None
+    text = Path(*source).read_text(encoding="utf-8", errors="replace")
+    found = re.search(r"VERSION = ['\"](\d+(?:\.\d+)+)", text)
+    return found[1] if found else None
 
 
 def _search_path(function: FunctionConfig) -> list[Path]:

@@ -62,6 +62,8 @@ class FunctionConfig:
     code_folder: Path
     layer_folders: tuple[Path, ...] = ()
     """In the template's order; a later one lies over an earlier one."""
+    missing_layers: tuple[str, ...] = ()
+    """The layers that have no local folder, such as one that the app refers to by its ARN."""
     environment: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float = 3.0
     memory_mb: int = 128

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from shardlane_lab.aws.assembly import Stack
 from shardlane_lab.aws.intrinsics import Properties, function_name_of
 from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION
 
@@ -57,9 +56,8 @@ class ScheduleSpec:
         return event
 
 
-def has_rate(_: Stack, rule: Properties) -> bool:
-    enabled = rule.get("State", "ENABLED") == "ENABLED"
-    return enabled and str(rule.get("ScheduleExpression")).startswith("rate(")
+def has_rate(rule: Properties) -> bool:
+    return str(rule.get("ScheduleExpression")).startswith("rate(")
 
 
 def schedules_of(rule: Properties) -> Iterator[ScheduleSpec]:

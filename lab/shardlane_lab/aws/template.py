@@ -3,19 +3,33 @@ send."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from shardlane_lab.aws.assembly import Stack, read_stacks
 from shardlane_lab.aws.assembly import synthesize as synthesize
-from shardlane_lab.aws.intrinsics import FUNCTION, MAPPING, Properties, Resolver, function_name_of
+from shardlane_lab.aws.intrinsics import (
+    FUNCTION,
+    MAPPING,
+    NESTED_STACK,
+    Properties,
+    Resolver,
+    function_name_of,
+)
 from shardlane_lab.aws.mapping_config import MappingConfig, mapping_config, on_failure
+from shardlane_lab.aws.nested_stacks import with_nested
+from shardlane_lab.aws.property_types import typed
 from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, FunctionConfig
 from shardlane_lab.aws.schedules import ScheduleSpec, has_rate, schedules_of
-from shardlane_lab.errors import MappingError, TemplateError, UnknownFunction
+from shardlane_lab.errors import LabError, MappingError, TemplateError, UnknownFunction
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +78,20 @@ class ResourceSpec:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Skipped:
+    """A resource that cannot run locally."""
+
+    where: str
+    """Its stack and logical ID."""
+    type: str
+    reason: str
+    name: str | None = None
+    """Its local name, if that can be resolved."""
+    error: LabError | None = None
+    """What ``read_assembly`` raises for it, if anything."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Template:
     """All stacks of an app together."""
 
@@ -74,12 +102,18 @@ class Template:
     schedules: tuple[ScheduleSpec, ...] = ()
     others: tuple[ResourceSpec, ...] = ()
     """Queues, topics, buckets, tables and log groups."""
+    skipped: tuple[Skipped, ...] = ()
+    unsupported_types: tuple[str, ...] = ()
+    """The app's resource types that have no local counterpart, other than permissions."""
 
     def function(self, name: str) -> FunctionConfig:
-        """Raises ``UnknownFunction``, which lists the names that there are."""
+        """Raises ``TemplateError`` if it was skipped, and ``UnknownFunction`` if there is none."""
         for each in self.functions:
             if each.name == name:
                 return each
+        for skipped in self.skipped:
+            if (skipped.type, skipped.name) == (FUNCTION, name):
+                raise TemplateError(f"{skipped.where} cannot run locally: {skipped.reason}")
         raise UnknownFunction(name, (each.name for each in self.functions))
 
     def mappings_of(self, function_name: str) -> tuple[MappingSpec, ...]:
@@ -97,6 +131,21 @@ BEHIND_MOTO = (
     "AWS::DynamoDB::GlobalTable",
     "AWS::Logs::LogGroup",
 )
+_STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
+_LAYER, _RULE = "AWS::Lambda::LayerVersion", "AWS::Events::Rule"
+_LOCAL_TYPES = (*BEHIND_MOTO, _STREAM, _CONSUMER, FUNCTION, MAPPING, _LAYER, _RULE, NESTED_STACK)
+_PASSIVE_PREFIXES = ("AWS::CDK::", "AWS::CloudWatch::", "AWS::IAM::", "AWS::KMS::")
+_PASSIVE_SUFFIXES = ("Policy", "::Permission", "::Alias", "::Version", "::EventInvokeConfig")
+"""A local run does not miss resources of these types."""
+_DESTINATION_TYPES = {"sqs": "AWS::SQS::Queue", "sns": "AWS::SNS::Topic", "s3": "AWS::S3::Bucket"}
+_FUNCTION_PROPERTIES = (
+    *("Code", "Environment", "Handler", "LoggingConfig", "MemorySize"),
+    *("ReservedConcurrentExecutions", "Runtime", "Timeout"),
+)
+"""Other properties, such as ``VpcConfig``, often refer to resources outside the app."""
+_ONLY_PYTHON = (
+    "only Python functions with a folder asset, or with inline code and a mapping, are supported"
+)
 
 
 def read_assembly(
@@ -105,137 +154,248 @@ def read_assembly(
     """Reads the cloud assembly that ``cdk synth`` or ``app.synth()`` wrote to ``folder``.
 
     ``region`` and ``account`` are used in ARNs and pseudo parameters. Raises ``TemplateError``
-    with the name of a resource that is not supported.
+    with the name of a resource that is not supported. In a nested stack, such a resource is
+    listed in the result's ``skipped`` instead.
     """
-    resolver = Resolver(read_stacks(folder), region, account)
-    streams = [
-        _stream(resolver.name(stack, logical_id), properties)
-        for stack, logical_id, properties in resolver.of("AWS::Kinesis::Stream")
-    ]
-    mappings = [_mapping(resolver, *each) for each in resolver.of(MAPPING)]
-    functions = _functions(resolver, mappings)
+    template = read_supported(folder, region=region, account=account)
+    for each in template.skipped:
+        if each.error is not None:
+            raise each.error
+    return template
+
+
+def read_supported(
+    folder: Path, *, region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT
+) -> Template:
+    """Reads the parts of a cloud assembly that can run locally, and lists the others."""
+    app = _App(folder, region, account)
+    streams = app.read(_stream, _STREAM)
+    consumers = app.read(_consumer, _CONSUMER)
+    # The CDK adds inline functions of its own, so an inline function runs only if it has a mapping.
+    mapped = {each.function for each in app.read(_mapping, MAPPING, is_quiet=True)}
+    functions = app.read(partial(_function, mapped=mapped), FUNCTION)
     names = {each.name for each in functions}
-    attached = sorted({each.stream for each in mappings} - {each.name for each in streams})
-    rules = resolver.of("AWS::Events::Rule", wanted=has_rate)
+    mappings = app.read(partial(_runnable_mapping, functions=names), MAPPING)
+    rules = app.read(_schedules, _RULE)
+    others = app.read(_resource, *BEHIND_MOTO)
+
+    # Resources that the app refers to only by ARN are created locally too.
+    consumers += _external_consumers(mappings, consumers)
+    others += _external_destinations(mappings, others)
+    used = {each.stream for each in mappings} | {each.stream for each in consumers}
+    streams += [StreamSpec(name=name) for name in sorted(used - {each.name for each in streams})]
     return Template(
-        streams=(*streams, *(StreamSpec(name=each) for each in attached)),
-        consumers=tuple(
-            ConsumerSpec(
-                name=resolver.name(stack, logical_id),
-                stream=source_of(properties["StreamARN"])[0],
-            )
-            for stack, logical_id, properties in resolver.of("AWS::Kinesis::StreamConsumer")
-        ),
+        streams=tuple(streams),
+        consumers=tuple(consumers),
         functions=tuple(functions),
         mappings=tuple(mappings),
-        schedules=tuple(
-            each for *_, rule in rules for each in schedules_of(rule) if each.function in names
-        ),
-        others=tuple(
-            ResourceSpec(
-                type=stack.resources[logical_id]["Type"],
-                name=resolver.name(stack, logical_id),
-                properties=properties,
-            )
-            for stack, logical_id, properties in resolver.of(*BEHIND_MOTO)
-        ),
+        schedules=tuple(each for rule in rules for each in rule if each.function in names),
+        others=tuple(others),
+        skipped=tuple(app.skipped),
+        unsupported_types=tuple(sorted(set(app.unsupported_types()))),
     )
 
 
-def _functions(resolver: Resolver, mappings: Sequence[MappingSpec]) -> list[FunctionConfig]:
-    """Inline functions run only if they have a mapping, because the CDK adds some of its own."""
-    mapped = {each.function for each in mappings}
-    found = [
-        *resolver.of(FUNCTION, wanted=_is_python_folder),
-        *resolver.of(FUNCTION, wanted=_is_inline_python, names=mapped),
-    ]
-    functions = [_function(resolver, *each) for each in found]
-    for mapping in mappings:
-        if all(each.name != mapping.function for each in functions):
-            raise TemplateError(
-                f"{mapping.logical_id}: the function {mapping.function!r} cannot run locally. Only "
-                "Python functions that this app defines with inline code or a folder asset are "
-                "supported; other runtimes, container images and code in S3 are not."
-            )
-    return functions
+class _NotSupported(TemplateError):
+    """A resource is of a kind that never runs locally, which is not an error of the app."""
 
 
-def _stream(name: str, properties: Properties) -> StreamSpec:
+class _App:
+    """Reads an app's resources one at a time, so that one failure does not hide the others."""
+
+    def __init__(self, folder: Path, region: str, account: str) -> None:
+        self.skipped: list[Skipped] = []
+        self.stacks = with_nested(read_stacks(folder), self._skip_stack)
+        self.resolver = Resolver(self.stacks, region, account)
+
+    def read(
+        self, build: Callable[[_App, Stack, str], T], *types: str, is_quiet: bool = False
+    ) -> list[T]:
+        """Builds each resource of these types. Failures go to ``skipped`` unless ``is_quiet``."""
+        built = []
+        for stack, logical_id, kind in self._resources():
+            try:
+                if kind in types and self.resolver.exists(stack, logical_id):
+                    built.append(build(self, stack, logical_id))
+            except (TemplateError, MappingError) as error:
+                if not is_quiet:
+                    self._skip(stack, logical_id, error)
+        return built
+
+    def properties(
+        self, stack: Stack, logical_id: str, only: Sequence[str] | None = None
+    ) -> dict[str, Any]:
+        return typed(self.resolver.properties(stack, logical_id, only))
+
+    def unsupported_types(self) -> Iterator[str]:
+        for *_, kind in self._resources():
+            is_passive = kind.startswith(_PASSIVE_PREFIXES) or kind.endswith(_PASSIVE_SUFFIXES)
+            if kind not in _LOCAL_TYPES and not is_passive:
+                yield kind
+
+    def _resources(self) -> Iterator[tuple[Stack, str, str]]:
+        for stack in self.stacks:
+            for logical_id, resource in stack.resources.items():
+                yield stack, logical_id, str(resource["Type"])
+
+    def _skip_stack(self, parent: Stack, logical_id: str, reason: str) -> None:
+        where = f"{parent.name}/{logical_id}"
+        self.skipped.append(Skipped(where=where, type=NESTED_STACK, reason=reason))
+
+    def _skip(self, stack: Stack, logical_id: str, error: LabError) -> None:
+        where, name = f"{stack.name}/{logical_id}", None
+        reason = str(error).removeprefix(f"{where}: ")
+        with suppress(TemplateError):
+            name = self.resolver.name(stack, logical_id)
+        is_error = stack.parent is None and not isinstance(error, _NotSupported)
+        skipped = Skipped(
+            where=where,
+            type=stack.resources[logical_id]["Type"],
+            reason=reason,
+            name=name,
+            error=type(error)(f"{where}: {reason}") if is_error else None,
+        )
+        self.skipped.append(skipped)
+
+
+def _stream(app: _App, stack: Stack, logical_id: str) -> StreamSpec:
+    used = ("RetentionPeriodHours", "ShardCount", "StreamModeDetails")
+    properties = app.properties(stack, logical_id, used)
     on_demand = properties.get("StreamModeDetails", {}).get("StreamMode") == "ON_DEMAND"
     return StreamSpec(
-        name=name,
+        name=app.resolver.name(stack, logical_id),
         shard_count=None if on_demand else properties.get("ShardCount", 1),
         retention_hours=properties.get("RetentionPeriodHours", 24),
     )
 
 
-def _function(
-    resolver: Resolver, stack: Stack, logical_id: str, properties: Properties
-) -> FunctionConfig:
-    where = f"{stack.name}/{logical_id}"
+def _consumer(app: _App, stack: Stack, logical_id: str) -> ConsumerSpec:
+    stream, _ = source_of(app.properties(stack, logical_id)["StreamARN"])
+    return ConsumerSpec(name=app.resolver.name(stack, logical_id), stream=stream)
+
+
+def _resource(app: _App, stack: Stack, logical_id: str) -> ResourceSpec:
+    return ResourceSpec(
+        type=stack.resources[logical_id]["Type"],
+        name=app.resolver.name(stack, logical_id),
+        properties=app.properties(stack, logical_id),
+    )
+
+
+def _schedules(app: _App, stack: Stack, logical_id: str) -> list[ScheduleSpec]:
+    try:
+        rule = app.properties(stack, logical_id, ("ScheduleExpression", "State"))
+    except TemplateError as error:
+        raise _NotSupported(str(error)) from error
+    if rule.get("State") == "DISABLED":
+        return []
+    if not has_rate(rule):
+        raise _NotSupported("only rules with a rate(…) schedule are supported")
+    return list(schedules_of(app.properties(stack, logical_id)))
+
+
+def _function(app: _App, stack: Stack, logical_id: str, mapped: set[str]) -> FunctionConfig:
+    resolver, given = app.resolver, stack.resources[logical_id].get("Properties", {})
+    runtime, code = given.get("Runtime"), given.get("Code", {})
+    if not isinstance(runtime, str) or not runtime.startswith("python"):
+        raise _NotSupported(_ONLY_PYTHON)
+    if str(code.get("S3Key")) not in stack.assets and not (
+        "ZipFile" in code and resolver.name(stack, logical_id) in mapped
+    ):
+        raise _NotSupported(_ONLY_PYTHON)
+    properties = app.properties(stack, logical_id, _FUNCTION_PROPERTIES)
     variables = properties.get("Environment", {}).get("Variables", {})
+    layers = list(_layers(app, stack, given.get("Layers", [])))
+    role_arn = None
+    with suppress(TemplateError):  # Permissions are not enforced, so any role will do.
+        role_arn = resolver.resolve(stack, given.get("Role"))
     try:
         return FunctionConfig(
             name=resolver.name(stack, logical_id),
             handler=properties["Handler"],
-            code_folder=_asset(stack, properties["Code"], where),
-            layer_folders=tuple(
-                _layer(resolver, arn, where) for arn in properties.get("Layers", [])
-            ),
+            code_folder=_code_folder(stack, properties["Code"]),
+            layer_folders=tuple(each for each in layers if isinstance(each, Path)),
+            missing_layers=tuple(each for each in layers if isinstance(each, str)),
             environment={name: str(value) for name, value in variables.items()},
             timeout_s=float(properties.get("Timeout", 3)),
-            memory_mb=int(properties.get("MemorySize", 128)),
+            memory_mb=properties.get("MemorySize", 128),
             runtime=properties["Runtime"],
             reserved_concurrency=properties.get("ReservedConcurrentExecutions"),
             log_group=properties.get("LoggingConfig", {}).get("LogGroup"),
-            role_arn=properties.get("Role"),
+            role_arn=role_arn,
             region=resolver.region,
             account=resolver.account,
         )
     except ValueError as error:
-        raise TemplateError(f"{where}: {error}") from error
+        raise TemplateError(str(error)) from error
 
 
-def _layer(resolver: Resolver, arn: str, where: str) -> Path:
-    for stack, logical_id, properties in resolver.of("AWS::Lambda::LayerVersion"):
-        if resolver.arn(stack, logical_id) == arn:
-            return _asset(stack, properties["Content"], f"{stack.name}/{logical_id}")
-    raise TemplateError(
-        f"{where}: the layer {arn} is not part of the app, so it cannot be loaded locally"
-    )
+def _layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:
+    """Yields the folder of each layer or, if it has none, the text that identifies the layer."""
+    folders = dict(app.read(_layer_folder, _LAYER, is_quiet=True))
+    if not isinstance(references, list):
+        references = app.resolver.resolve(stack, references) or []
+    for reference in references:
+        try:
+            arn = app.resolver.resolve(stack, reference)
+        except TemplateError:
+            arn = json.dumps(reference)
+        if arn is not None:
+            yield folders.get(arn, arn)
 
 
-def _mapping(
-    resolver: Resolver, stack: Stack, logical_id: str, properties: Properties
-) -> MappingSpec:
-    where = f"{stack.name}/{logical_id}"
-    stream, consumer = source_of(properties["EventSourceArn"], where)
-    try:
-        config = mapping_config(properties)
-    except MappingError as error:
-        raise MappingError(f"{where}: {error}") from error
+def _layer_folder(app: _App, stack: Stack, logical_id: str) -> tuple[str, Path]:
+    key = app.properties(stack, logical_id, ("Content",))["Content"].get("S3Key")
+    if key not in stack.assets or not stack.assets[key].is_dir():
+        raise _NotSupported("the layer is not a folder asset")
+    return app.resolver.arn(stack, logical_id), stack.assets[key]
+
+
+def _mapping(app: _App, stack: Stack, logical_id: str) -> MappingSpec:
+    source = app.properties(stack, logical_id, ("EventSourceArn",)).get("EventSourceArn", "")
+    stream, consumer = source_of(source)
+    properties = app.properties(stack, logical_id)
     return MappingSpec(
         logical_id=logical_id,
-        uuid=resolver.resolve(stack, {"Ref": logical_id}),
+        uuid=app.resolver.resolve(stack, {"Ref": logical_id}),
         function=function_name_of(properties["FunctionName"]),
         stream=stream,
         consumer=consumer,
-        config=config,
+        config=mapping_config(properties),
         on_failure=on_failure(properties),
         enabled=properties.get("Enabled", True),
     )
 
 
-def _is_python_folder(stack: Stack, properties: Properties) -> bool:
-    """Not a function that the CDK adds for itself (inline code, JavaScript, a runtime that it
-    looks up by region)."""
-    runtime, key = properties.get("Runtime"), properties.get("Code", {}).get("S3Key")
-    return isinstance(runtime, str) and runtime.startswith("python") and key in stack.assets
+def _runnable_mapping(app: _App, stack: Stack, logical_id: str, functions: set[str]) -> MappingSpec:
+    mapping = _mapping(app, stack, logical_id)
+    if mapping.function not in functions:
+        raise TemplateError(f"the function {mapping.function!r} cannot run locally")
+    return mapping
 
 
-def _is_inline_python(_: Stack, properties: Properties) -> bool:
-    is_python = str(properties.get("Runtime")).startswith("python")
-    return is_python and "ZipFile" in properties.get("Code", {})
+def _external_consumers(
+    mappings: Iterable[MappingSpec], defined: Sequence[ConsumerSpec]
+) -> list[ConsumerSpec]:
+    used = [
+        ConsumerSpec(name=each.consumer, stream=each.stream) for each in mappings if each.consumer
+    ]
+    return [each for each in dict.fromkeys(used) if each not in defined]
+
+
+def _external_destinations(
+    mappings: Iterable[MappingSpec], defined: Sequence[ResourceSpec]
+) -> list[ResourceSpec]:
+    arns = [each.on_failure.split(":") for each in mappings if each.on_failure]
+    used = {(_DESTINATION_TYPES[arn[2]], arn[-1]) for arn in arns}
+    missing = used - {(each.type, each.name) for each in defined}
+    return [ResourceSpec(type=kind, name=name, properties={}) for kind, name in sorted(missing)]
+
+
+def _code_folder(stack: Stack, code: Properties) -> Path:
+    if "ZipFile" in code:
+        return _inline_code(stack, code["ZipFile"])
+    return stack.assets[code["S3Key"]]
 
 
 def _inline_code(stack: Stack, source: str) -> Path:
@@ -246,24 +406,10 @@ def _inline_code(stack: Stack, source: str) -> Path:
     return folder
 
 
-def _asset(stack: Stack, code: Properties, where: str) -> Path:
-    if "ZipFile" in code:
-        return _inline_code(stack, code["ZipFile"])
-    key = str(code.get("S3Key"))
-    if key not in stack.assets:
-        raise TemplateError(
-            f"{where}: its code {dict(code)} is not an asset of the assembly; "
-            "only folders that the CDK stages can run locally"
-        )
-    return stack.assets[key]
-
-
-def source_of(arn: str, where: str = "") -> tuple[str, str | None]:
+def source_of(arn: str) -> tuple[str, str | None]:
     """Stream and consumer name of a mapping's source or of a consumer's stream."""
     parts = arn.split(":", 5)
     if len(parts) < 6 or parts[2] != "kinesis" or not parts[5].startswith("stream/"):
-        raise TemplateError(
-            f"{where}: the source {arn!r} is not a Kinesis stream or stream consumer"
-        )
+        raise TemplateError(f"the source {arn!r} is not a Kinesis stream or stream consumer")
     stream, _, consumer = parts[5].removeprefix("stream/").partition("/consumer/")
     return stream, consumer.split(":")[0] or None

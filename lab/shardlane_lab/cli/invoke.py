@@ -23,7 +23,7 @@ from shardlane_cli.common.payloads import (
 )
 from shardlane_cli.common.terminal import counted
 from shardlane_lab.aws.sample_events import arrived_at, event_of
-from shardlane_lab.cli.options import ASSEMBLY, add_app, template
+from shardlane_lab.cli.options import ASSEMBLY, add_app, assembly_folder
 from shardlane_lab.cli.services import log_text
 from shardlane_lab.errors import LabError
 
@@ -73,7 +73,8 @@ def _partition_key(text: str) -> str:
 
 
 def execute_invoke(given: argparse.Namespace) -> int:
-    from shardlane_lab.cli.local_warnings import report
+    from shardlane_lab.aws.template import read_supported
+    from shardlane_lab.cli.local_warnings import report, report_skipped_dependencies
 
     # The file is checked before synthesis, which is slow.
     content = read_event(given.event) if given.key is None else read_payload(given.event)
@@ -81,11 +82,12 @@ def execute_invoke(given: argparse.Namespace) -> int:
         arrived_at(content, 0)
     if given.assembly is None:
         _note("Synthesizing the CDK app …")
-    deployed = template(given)
+    deployed = read_supported(assembly_folder(given))
     if given.assembly is None:
         _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
     function = deployed.function(given.function)
-    report([function], given.assembly)
+    report([function], given.assembly, given.context or ())
+    report_skipped_dependencies(deployed)
 
     def event_at(now_ms: float) -> dict[str, Any]:
         if isinstance(content, dict):

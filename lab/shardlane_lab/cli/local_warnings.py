@@ -3,33 +3,103 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from importlib.metadata import requires
 from pathlib import Path
 
 from shardlane_cli.common.text import printable, shell_word
-from shardlane_lab.aws.assembly import synthesis_warnings
+from shardlane_lab.aws.assembly import missing_lookups, stage_folders, synthesis_warnings
 from shardlane_lab.aws.edited_sources import edited_source
+from shardlane_lab.aws.intrinsics import FUNCTION, MAPPING
 from shardlane_lab.aws.local_python import local_platform, local_runtime, unloadable_modules
-from shardlane_lab.aws.missing_imports import missing_imports
+from shardlane_lab.aws.missing_imports import missing_imports, packaged_powertools
 from shardlane_lab.aws.sandbox import FunctionConfig
+from shardlane_lab.aws.template import Skipped, Template
 from shardlane_lab.cli.options import ASSEMBLY
 
+Context = Sequence[tuple[str, str]]
+"""The values of ``-c``."""
 
-def report(functions: Sequence[FunctionConfig], reused: Path | None) -> None:
-    """Prints to stderr. ``reused`` is the value of ``--assembly``."""
+
+def report(functions: Sequence[FunctionConfig], reused: Path | None, context: Context = ()) -> None:
+    """Prints what concerns the functions that will run. ``reused`` is the ``--assembly`` folder."""
     python = f"Functions run locally on {local_runtime()} ({local_platform()})"
     if others := sorted({each.runtime for each in functions} - {local_runtime()}):
         python += f", although the app deploys {' and '.join(others)}"
     print(printable(f"{python}."), file=sys.stderr, flush=True)
-    warnings = [
-        *(_stale_assembly(functions, reused) if reused else ()),
-        *synthesis_warnings(reused or ASSEMBLY, "shardlane:extension-module"),
-    ]
+    if reused is None:
+        _warn(_placeholders(ASSEMBLY))
+    else:
+        _warn(_stale_assembly(functions, reused))
+    _warn(_undeployable_builds(reused or ASSEMBLY, context))
     for function in functions:
-        warnings += [*_missing_packages(function), *_unloadable_build(function)]
+        _warn(_missing_layers(function) if function.missing_layers else _missing_packages(function))
+        _warn(_old_powertools(function))
+        _warn(_unloadable_build(function))
+
+
+def report_skipped(template: Template, assembly: Path) -> None:
+    """Prints every part of the app that ``up`` does not run."""
+    if template.unsupported_types:
+        text = f"These resource types do not run locally: {', '.join(template.unsupported_types)}."
+        print(printable(text), file=sys.stderr, flush=True)
+    _warn(_by_reason(template.skipped))
+    _warn(
+        f"skipped a stage. To run it instead, pass --assembly {shell_word(str(folder))}"
+        for folder in stage_folders(assembly)
+    )
+    _warn(
+        f"the mapping of {each.function} on {each.stream} is disabled, so it reads no records."
+        for each in template.mappings
+        if not each.enabled
+    )
+    if not template.mappings:
+        _warn(["the app has no event source mapping that can run, so no function reads a stream."])
+
+
+def report_skipped_dependencies(template: Template) -> None:
+    """Prints the skipped resources that a function might use, such as a table."""
+    unused = (FUNCTION, MAPPING, "AWS::Events::Rule")
+    _warn(_by_reason(each for each in template.skipped if each.type not in unused))
+
+
+def _warn(warnings: Iterable[str]) -> None:
     for warning in warnings:
         print(printable(f"warning: {warning}"), file=sys.stderr, flush=True)
+
+
+def _by_reason(skipped: Iterable[Skipped]) -> Iterator[str]:
+    resources = defaultdict(list)
+    for each in skipped:
+        resources[each.reason].append(each.where)
+    for reason, names in resources.items():
+        yield f"skipped {', '.join(names)}: {reason}."
+
+
+def _placeholders(assembly: Path) -> Iterator[str]:
+    # Every stack with an explicit account looks up its Availability Zones for a VPC.
+    if keys := [each for each in missing_lookups(assembly) if "availability-zones" not in each]:
+        yield (
+            "the app received placeholders for lookups that are not in cdk.context.json: "
+            f"{', '.join(keys)}. To use the saved values of an account, set CDK_DEFAULT_ACCOUNT "
+            "and CDK_DEFAULT_REGION."
+        )
+
+
+def _undeployable_builds(assembly: Path, context: Context) -> list[str]:
+    """A layer that ``-c`` names is a build for this machine, so its warning is expected."""
+    warnings = list(synthesis_warnings(assembly, "shardlane:extension-module"))
+    options = [
+        f"-c {shell_word(f'{name}={value}')}"
+        for name, value in context
+        if os.access(Path(value, "python"), os.F_OK)
+    ]
+    if warnings and options:
+        return [f"this run's packages are not built for Lambda. Do not deploy with {options[0]}."]
+    return warnings
 
 
 def _stale_assembly(functions: Sequence[FunctionConfig], assembly: Path) -> Iterator[str]:
@@ -41,11 +111,37 @@ def _stale_assembly(functions: Sequence[FunctionConfig], assembly: Path) -> Iter
         )
 
 
+def _missing_layers(function: FunctionConfig) -> Iterator[str]:
+    """Such a layer may contain any package, so a missing import is not evidence of a fault."""
+    packages = ", ".join(missing_imports(function))
+    imports = f" It imports {packages} from this Python environment instead." if packages else ""
+    yield (
+        f"{function.name} runs without {' and '.join(function.missing_layers)}, because only "
+        f"layers that are folders of the app can be loaded locally.{imports}"
+    )
+
+
+def _old_powertools(function: FunctionConfig) -> Iterator[str]:
+    requirements = "\n".join(requires("shardlane") or ())
+    minimum = re.search(r"^aws-lambda-powertools.*>=([\d.]+)", requirements, re.MULTILINE)
+    version = packaged_powertools(function)
+    if minimum and version and _numbers(version) < _numbers(minimum[1]):
+        yield (
+            f"{function.name} imports Powertools {version}, but shardlane requires {minimum[1]} or "
+            "later. Upgrade or remove that copy. A function's code overrides its layers, and a "
+            "later layer overrides an earlier one."
+        )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(each) for each in version.split(".")]
+
+
 def _missing_packages(function: FunctionConfig) -> Iterator[str]:
     for package, origin in missing_imports(function).items():
         remedy = "Add the package to the function's code or to a layer."
         if package in ("shardlane", "aws_lambda_powertools"):
-            remedy = "Add shardlane_cdk.ShardlaneLayer to the function's layers."
+            remedy = "Add a layer that contains it, such as shardlane_cdk.ShardlaneLayer."
         yield (
             f"{function.name} imports {package} ({origin}), which is not in its code, "
             f"its layers or the Lambda runtime. The import will fail on AWS. {remedy}"

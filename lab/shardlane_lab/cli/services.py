@@ -13,7 +13,7 @@ from textwrap import indent
 from typing import TYPE_CHECKING, TypeVar
 
 from shardlane_cli.common.text import printable
-from shardlane_lab.cli.options import add_app, template
+from shardlane_lab.cli.options import add_app, assembly_folder
 from shardlane_lab.errors import LabError
 from shardlane_lab.virtual_time import end_task
 
@@ -190,14 +190,17 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 
 
 def execute_up(given: argparse.Namespace) -> int:
-    from shardlane_lab.cli.local_warnings import report
+    from shardlane_lab.aws.template import read_supported
+    from shardlane_lab.cli.local_warnings import report, report_skipped
 
     if given.watch and given.assembly is not None:
         raise LabError("--watch needs the source folders: use --app instead of --assembly")
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
-    deployed = template(given, FROM_SOURCE if given.watch else None)
-    report(deployed.functions, given.assembly)
+    assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
+    deployed = read_supported(assembly)
+    report(deployed.functions, given.assembly, given.context or ())
+    report_skipped(deployed, assembly)
     asyncio.run(_serve(deployed, _options_up(given), given))
     return 0
 

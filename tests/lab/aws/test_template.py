@@ -262,10 +262,6 @@ def test_an_unknown_function_name_lists_those_that_there_are(app: SynthesizedApp
             "S/F: Fn::ImportValue of 'Other:X': no stack of the app exports it",
         ),
         (
-            {"F": function(Layers=["arn:aws:lambda:us-east-1:1:layer:powertools:7"])},
-            "S/F: the layer arn:aws:lambda:us-east-1:1:layer:powertools:7 is not part of the app",
-        ),
-        (
             {"F": function(Timeout=5401)},
             "S/F: handle-orders: timeout_s must be from 0 to 5400, got 5401",
         ),

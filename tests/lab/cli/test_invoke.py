@@ -148,3 +148,16 @@ def test_the_warning_about_a_build_that_fails_on_aws_is_repeated(app, capsys):
     (app / "out/manifest.json").write_text(json.dumps(manifest))
     _, warning = reported(app, capsys).splitlines()
     assert warning.startswith("warning: S/F: Wrong build.")
+
+    (app / "local/python").mkdir(parents=True)
+    report([], app / "out", [("stage", "dev"), ("dependencies", "local")])
+    _, warning = capsys.readouterr().err.splitlines()
+    assert warning.endswith("not built for Lambda. Do not deploy with -c dependencies=local.")
+
+
+def test_a_lookup_without_a_saved_value_is_reported(app, capsys):
+    lookups = ["ssm:account=000000000000:parameterName=stream", "availability-zones:account=0"]
+    manifest = json.dumps({"missing": [{"key": each} for each in lookups]})
+    write_files(app, {"out/assembly/manifest.json": manifest.encode()})
+    report([], None)
+    assert f"not in cdk.context.json: {lookups[0]}. " in capsys.readouterr().err

@@ -1,0 +1,50 @@
+"""Loads the nested stacks whose templates are in a cloud assembly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+from shardlane_cli.common.files import InputError, read_text
+from shardlane_cli.lint.cloud_assembly import short_name, template_asset
+from shardlane_cli.lint.nested import MAX_NESTED_STACKS
+from shardlane_cli.lint.template import parse_template
+from shardlane_lab.aws.assembly import Stack
+from shardlane_lab.aws.intrinsics import NESTED_STACK
+from shardlane_lab.errors import TemplateError
+
+
+def with_nested(stacks: Iterable[Stack], skip: Callable[[Stack, str, str], None]) -> list[Stack]:
+    """Returns ``stacks``, followed by their nested stacks at every depth.
+
+    ``skip`` receives the parent, the logical ID and the reason for each one that cannot be loaded.
+    """
+    found = list(stacks)
+    limit = len(found) + MAX_NESTED_STACKS
+    for parent in found:  # The list grows during the loop.
+        for logical_id, resource in parent.resources.items():
+            if resource["Type"] != NESTED_STACK:
+                continue
+            try:
+                if len(found) >= limit:
+                    raise TemplateError(f"there are more than {MAX_NESTED_STACKS} nested stacks")
+                found.append(_load(parent, logical_id))
+            except (InputError, TemplateError) as error:
+                skip(parent, logical_id, str(error))
+    return found
+
+
+def _load(parent: Stack, logical_id: str) -> Stack:
+    """A nested stack has no asset manifest of its own, so it keeps its parent's assets."""
+    url = parent.resources[logical_id].get("Properties", {}).get("TemplateURL")
+    if (file := template_asset(url, parent.assets)) is None:
+        raise TemplateError("the template of this nested stack is not part of the cloud assembly")
+    template = parse_template(read_text(file), str(file))
+    # A macro such as AWS::Include has no type.
+    resources = {name: {"Type": name} | each for name, each in template.resources.items()}
+    return replace(
+        parent,
+        name=f"{parent.name}-{short_name(logical_id, parent.resources)}",
+        template=template.document | {"Resources": resources},
+        parent=(parent, logical_id),
+    )
