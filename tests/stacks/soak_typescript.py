@@ -1,53 +1,99 @@
-"""Compiles and synthesizes the guide's TypeScript block. It installs the CDK from npm."""
+"""Follows the README of the TypeScript example. It installs packages from npm and PyPI."""
 
+import json
+import re
+import shlex
 import shutil
-import subprocess
-import sys
-from importlib.metadata import version
-from pathlib import Path
 
-from tests.e2e.docs.blocks import ROOT, blocks_of
-from tests.stacks.cloud_assembly import CloudAssembly
+import pytest
 
-SETUP = """
-import * as cdk from 'aws-cdk-lib';
-const app = new cdk.App({ outdir: 'out' });
-const stack = new cdk.Stack(app, 'orders');
-const stream = new cdk.aws_kinesis.Stream(stack, 'Stream');
-const topic = new cdk.aws_sns.Topic(stack, 'Topic');
-const fn = new cdk.aws_lambda.Function(stack, 'Function', {
-  runtime: cdk.aws_lambda.Runtime.PYTHON_3_13,
-  handler: 'index.handler',
-  code: cdk.aws_lambda.Code.fromInline('handler = print'),
-});
-"""
+from shardlane_lab.aws.template import read_assembly
+from tests.e2e.docs.blocks import ROOT, blocks_of, works
+from tests.e2e.docs.commands import check
+
+EXAMPLE = ROOT / "examples/typescript"
+BLOCKS = list(blocks_of(EXAMPLE / "README.md", ROOT))
+INSTALL, CHECK, UP, SEND, REPAIR = (each.text for each in BLOCKS if each.tag in ("run", "serve"))
+MAPPING_ID = "FunctionKinesisEventSourceOrders1A2B3C4D"
+UNTIL_PARKED = """until shardlane parked --function billing --json | grep '"records": 2'; do
+  sleep 0.2
+done"""
+IN_BACKGROUND = f"""{UP.strip()} > up.txt 2>&1 &
+up=$!
+trap 'kill $up; wait $up; cat up.txt' EXIT
+until grep -qs Running up.txt; do kill -0 $up; sleep 0.2; done"""
+# The CDK causes a redundant DependsOn (W3005). Literal parameters make conditions constant.
+CFN_LINT = "cfn-lint out/assembly/*.template.json -i W3005 W8003 W1028"
+SYNTHESIZE = "CDK_OUTDIR=out/assembly npx tsx app.ts"
 
 
-def test_the_typescript_block_synthesizes_valid_templates(tmp_path):
-    def run(*command):
-        subprocess.run(command, cwd=tmp_path, check=True)
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory):
+    """A copy of the example. The project's environment replaces the one that the README creates."""
+    root = tmp_path_factory.mktemp("clone")
+    shutil.copytree(ROOT / "docs/snippet", root / "docs/snippet")
+    generated = shutil.ignore_patterns("node_modules", ".venv", "out", "cdk.out", "*-lock.json")
+    folder = shutil.copytree(EXAMPLE, root / "examples/typescript", ignore=generated)
+    (folder / ".venv").symlink_to(ROOT / ".venv")
+    npm, _, tools, layer = INSTALL.splitlines()
+    check(tools)
+    run(folder, npm, layer.replace("../..", shlex.quote(str(ROOT))))
+    return folder
 
-    blocks = blocks_of(ROOT / "docs/guides/sam-and-terraform.md", ROOT)
-    (block,) = (each for each in blocks if each.language == "typescript")
-    (tmp_path / "app.ts").write_text(f"{SETUP}{block.text}\napp.synth();\n", "utf-8")
-    (tmp_path / "package.json").write_text("{}", "utf-8")
-    shutil.copy(ROOT / "docs/snippet/keyed-consumer.yaml", tmp_path)
-    packages = (f"aws-cdk-lib@{version('aws-cdk-lib')}", "constructs@10", "typescript@5")
-    run("npm", "install", "--no-audit", "--no-fund", "--no-update-notifier", *packages)
-    run("node_modules/.bin/tsc", "--strict", "--skipLibCheck", "--module", "node16", "app.ts")
-    run("node", "app.js")
 
-    made = CloudAssembly(tmp_path / "out")
-    # The CDK causes W3005, a redundant DependsOn, for every function.
-    run(
-        Path(sys.executable).with_name("cfn-lint"),
-        *made.folder.glob("*.template.json"),
-        "-i",
-        "W3005",
-    )
-    passed = made.one("AWS::CloudFormation::Stack").properties["Parameters"]
-    declared = made.templates[made.one("AWS::Lambda::EventSourceMapping").stack]["Parameters"]
-    required = {name for name, each in declared.items() if "Default" not in each}
-    assert required <= set(passed) <= set(declared)
-    variables = made.one("AWS::Lambda::Function").properties["Environment"]["Variables"]
-    assert variables["PARKING_TABLE"] == passed["ParkingTableName"]
+@pytest.fixture
+def project(installed):
+    shutil.copy(EXAMPLE / "app.ts", installed)
+    shutil.rmtree(installed / "out/assembly", ignore_errors=True)
+    return installed
+
+
+def run(folder, *commands):
+    start = (f"cd {shlex.quote(str(folder))}", ". .venv/bin/activate")
+    return works("\n".join((*start, *commands)), "examples/typescript/README.md")
+
+
+def test_a_key_is_parked_and_repaired_without_an_account(project):
+    checked = run(project, "exec 2>&1", CHECK, CFN_LINT)
+    assert "billed order 2 9.9" in checked
+    assert "0 findings in 1 Kinesis mapping" in checked
+    assert not re.search("^(warning|note):", checked, re.MULTILINE), checked
+
+    output = run(project, IN_BACKGROUND, SEND, UNTIL_PARKED, REPAIR)
+    assert re.findall(r"billed order (\d .*)", output) == ["1 12.0", "2 9.9", "3 8.0"], output
+    assert "warning:" not in output
+
+
+def test_lint_reports_a_filter_that_discards_the_stream(project):
+    risky = """FilterPattern1: '{"eventName": ["INSERT"]}', Paused:"""
+    app = project / "app.ts"
+    app.write_text(app.read_text("utf-8").replace("Paused:", risky), "utf-8")
+    output = run(project, SYNTHESIZE, "shardlane lint --strict --json out/assembly || test $? = 1")
+    assert [each["rule"] for each in json.loads(output)] == ["unsupported-filter"]
+
+
+def test_an_existing_mapping_keeps_its_stack_and_logical_id(project):
+    (replacement,) = (each.text for each in BLOCKS if each.language == "typescript")
+    app = project / "app.ts"
+    app.write_text(app.read_text("utf-8").partition("// The consumer.")[0] + replacement, "utf-8")
+    run(project, "npm run check", SYNTHESIZE, CFN_LINT, "shardlane lint --strict out/assembly")
+
+    text = (project / "out/assembly/billing.template.json").read_text("utf-8")
+    assert not re.search(r'"Fn::Sub": (\[\s*)?\{', text), "Fn::Sub accepts only a string"
+    resources = json.loads(text)["Resources"]
+    assert resources[MAPPING_ID]["Type"] == "AWS::Lambda::EventSourceMapping"
+    (function,) = (name for name, each in resources.items() if each["Type"].endswith("::Function"))
+    assert {function, "Grants"} <= set(resources[MAPPING_ID]["DependsOn"])
+    role, _ = resources[function]["Properties"]["Role"]["Fn::GetAtt"]
+    assert resources["Grants"]["Properties"]["Roles"] == [{"Ref": role}]
+
+    template = read_assembly(project / "out/assembly")
+    (mapping,), (schedule,) = template.mappings, template.schedules
+    assert (mapping.function, mapping.stream, schedule.function) == ("billing", "orders", "billing")
+    table = template.function("billing").environment["PARKING_TABLE"]
+    assert table in {each.name for each in template.others}
+
+
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.tag == "aws"])
+def test_the_commands_for_an_account_are_valid(block):
+    check(block.text)
