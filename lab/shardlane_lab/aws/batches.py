@@ -8,9 +8,9 @@ recorded answers say something else, they are followed.
 
 from __future__ import annotations
 
-import base64
 import json
 import uuid
+from binascii import b2a_base64
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -26,7 +26,7 @@ ENVELOPE_BYTES = 564
 """Of one record in the event without its data: what the service reserves for it."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, which would triple the time to create one.
 class Record:
     """``index`` counts the records of one shard in the order they were read."""
 
@@ -46,13 +46,9 @@ class Record:
 def record_from(values: Mapping[str, Any], index: int) -> Record:
     """From a record of ``GetRecords`` or ``SubscribeToShardEvent`` in boto3's shape, with the
     arrival in seconds."""
-    return Record(
-        index=index,
-        sequence_number=values["SequenceNumber"],
-        partition_key=values.get("PartitionKey"),
-        data=values["Data"],
-        arrival_ms=round(values["ApproximateArrivalTimestamp"] * 1000.0, 3),
-    )
+    arrival_ms = round(values["ApproximateArrivalTimestamp"] * 1e6) / 1e3
+    key = values.get("PartitionKey")
+    return Record(index, values["SequenceNumber"], key, values["Data"], arrival_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,16 +101,16 @@ class Gathering:
 
         ``together(first, other)`` says whether ``other`` may be in one batch with ``first``.
         """
-        first, size = self._records[0], 0
+        waiting, first, size = self._records, self._records[0], 0
         taken: list[Record] = []
-        while self._records and len(taken) < self._config.batch_size:
-            record = self._records[0]
-            if taken and size + record.event_bytes > MAX_EVENT_BYTES:
+        for _ in range(min(len(waiting), self._config.batch_size)):
+            size_with_it = size + waiting[0].event_bytes
+            if taken and size_with_it > MAX_EVENT_BYTES:
                 break
-            if together is not None and not together(first, record):
+            if together is not None and not together(first, waiting[0]):
                 break
-            taken.append(self._records.popleft())
-            size += record.event_bytes
+            taken.append(waiting.popleft())
+            size = size_with_it
         self._bytes -= size
         self._opened_s = now_s
         return Batch(tuple(taken))
@@ -282,27 +278,35 @@ def kinesis_event(
     records: Sequence[Record], identity: MappingIdentity, shard_id: str
 ) -> dict[str, Any]:
     """Source: "Process Amazon Kinesis Data Streams records with Lambda", Developer Guide."""
-    return {"Records": [_entry(record, identity, shard_id) for record in records]}
+    role = identity.role_arn or role_arn(identity.function_name)
+    region, source_arn = identity.stream_arn.split(":")[3], identity.source_arn
+    entries = [
+        {
+            "kinesis": _payload(record),
+            "eventSource": "aws:kinesis",
+            "eventVersion": "1.0",
+            "eventID": f"{shard_id}:{record.sequence_number}",
+            "eventName": "aws:kinesis:record",
+            "invokeIdentityArn": role,
+            "awsRegion": region,
+            "eventSourceARN": source_arn,
+        }
+        for record in records
+    ]
+    return {"Records": entries}
 
 
-def _entry(record: Record, identity: MappingIdentity, shard_id: str) -> dict[str, Any]:
-    key = {} if record.partition_key is None else {"partitionKey": record.partition_key}
-    return {
-        "kinesis": {
-            "kinesisSchemaVersion": "1.0",
-            **key,
-            "sequenceNumber": record.sequence_number,
-            "data": base64.b64encode(record.data).decode("ascii"),
-            "approximateArrivalTimestamp": round(record.arrival_ms) / 1000.0,
-        },
-        "eventSource": "aws:kinesis",
-        "eventVersion": "1.0",
-        "eventID": f"{shard_id}:{record.sequence_number}",
-        "eventName": "aws:kinesis:record",
-        "invokeIdentityArn": identity.role_arn or role_arn(identity.function_name),
-        "awsRegion": identity.stream_arn.split(":")[3],
-        "eventSourceARN": identity.source_arn,
+def _payload(record: Record) -> dict[str, Any]:
+    payload = {
+        "kinesisSchemaVersion": "1.0",
+        "partitionKey": record.partition_key,
+        "sequenceNumber": record.sequence_number,
+        "data": b2a_base64(record.data, newline=False).decode(),
+        "approximateArrivalTimestamp": round(record.arrival_ms) / 1000.0,
     }
+    if record.partition_key is None:
+        del payload["partitionKey"]
+    return payload
 
 
 def failure_message(

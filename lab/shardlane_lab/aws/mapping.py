@@ -95,6 +95,8 @@ class EventSourceMapping:
     ready: asyncio.Event = field(default_factory=asyncio.Event)
     retention_ms: float = field(default=0.0, init=False)
     """Of the stream: what is older is gone."""
+    max_retries_used: int = field(default=0, init=False)
+    """The most retries that one batch has used."""
     filters: Filters = field(init=False)
     _source: EventSource = field(init=False)
     _finished: set[str] = field(default_factory=set, init=False)
@@ -257,24 +259,28 @@ class ShardBacklog:
     def add(self, values: Sequence[Mapping[str, Any]], now_s: float) -> None:
         """Takes the records of one answer or event, possibly none. An empty poll is counted too:
         that the count is there at all shows that the mapping lives."""
-        dropped = [self._place(record_from(each, self._read), now_s) for each in values]
-        self._mapping.count("PolledEventCount", len(values))
-        if values:
-            self._mapping.count("FilteredOutEventCount", sum(dropped))
+        records = [record_from(each, index) for index, each in enumerate(values, self._read)]
+        self._read += len(records)
+        self._mapping.count("PolledEventCount", len(records))
+        if records:
+            self.last_read = records[-1].sequence_number
+            self._mapping.count("FilteredOutEventCount", self._place(records, now_s))
 
-    def _place(self, record: Record, now_s: float) -> bool:
-        """Whether the filters dropped the record; then it is finished."""
-        self._read += 1
-        self.last_read = record.sequence_number
-        self._watermark.register(record.index, record.sequence_number)
-        if not self._mapping.filters.keep(record):
-            self.settle((record,))
-            return True
-        of = record.partition_key or record.sequence_number  # without a key: for itself
-        chosen = self.slices[slice_of(of, len(self.slices))]
-        chosen.gathering.add(record, now_s)
-        chosen.changed.set()
-        return False
+    def _place(self, records: Sequence[Record], now_s: float) -> int:
+        """Give each record to its slice, or settle it if the filters drop it. Count those."""
+        dropped, chosen, keep = 0, self.slices[0], self._mapping.filters.keep
+        for record in records:
+            self._watermark.register(record.index, record.sequence_number)
+            if not keep(record):
+                self.settle((record,))
+                dropped += 1
+                continue
+            if len(self.slices) > 1:
+                of = record.partition_key or record.sequence_number  # without a key: for itself
+                chosen = self.slices[slice_of(of, len(self.slices))]
+            chosen.gathering.add(record, now_s)
+            chosen.changed.set()
+        return dropped
 
     def close(self) -> None:
         self.closed = True
@@ -397,6 +403,7 @@ class Slice:
             await asyncio.sleep(mapping.timing.before_invoke_s)
         # The Developer Guide speaks of the last record's age; the published values fit the oldest.
         age_ms = mapping.wall_ms() - min(record.arrival_ms for record in batch.records)
+        mapping.max_retries_used = max(mapping.max_retries_used, batch.retries)
         mapping.count("InvokedEventCount", len(batch.records))
         mapping.count_for_function("IteratorAge", max(0.0, age_ms), "Milliseconds")
         if self._window is not None:
