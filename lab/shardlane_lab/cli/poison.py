@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from shardlane_lab.errors import LabError
+from shardlane_lab.incidents.large import LARGE_INCIDENTS
 from shardlane_lab.incidents.scenarios import INCIDENTS
 from shardlane_lab.incidents.struggling import SINK_INCIDENTS
 
 if TYPE_CHECKING:
     from shardlane_lab.experiment.poison import Policy
+    from shardlane_lab.incidents.simulation import Consumer
     from shardlane_lab.report.poison import PoisonFigures
 
 FOLDER = "poison"
-MAX_SHARDS = 100
-INCIDENT_NAMES = (*INCIDENTS, *SINK_INCIDENTS)
+MAX_SHARDS = 300
+INCIDENT_NAMES = (*INCIDENTS, *SINK_INCIDENTS, *LARGE_INCIDENTS)
+
+_MAXIMUMS = {"shards": MAX_SHARDS, "environments": 100, "fault_s": 600, "max_parked_keys": 100_000}
+_APPLIES_TO = {
+    "shards": INCIDENT_NAMES,
+    "max_parked_keys": INCIDENT_NAMES,
+    "environments": tuple(INCIDENTS),
+    "fault_s": tuple(LARGE_INCIDENTS),
+    "unique_keys": tuple(LARGE_INCIDENTS),
+    "new_environments": tuple(LARGE_INCIDENTS),
+}
+"""The incidents that each option changes."""
+_Result = TypeVar("_Result")
 
 
 def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -26,7 +41,7 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         help="compare how failures affect shardlane and Powertools",
         description="Simulates a failing key on one shard in virtual time, and compares shardlane "
         "with Powertools' BatchProcessor, with and without bisecting. Use --incident to simulate "
-        "a larger failure or an unreliable sink instead.",
+        "a larger failure, an unreliable sink or a large stream instead.",
     )
     add = parser.add_argument
     add(
@@ -36,12 +51,7 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         metavar="NAME",
         help=f"Incident to simulate (repeatable): {', '.join(INCIDENT_NAMES)} or all",
     )
-    add(
-        "--shards",
-        type=int,
-        metavar="N",
-        help=f"Number of shards of each incident, 1 to {MAX_SHARDS} (default: its own)",
-    )
+    _add_variations(parser)
     add("--seed", type=int, default=1, help="Random seed (default: 1)")
     add(
         "--out",
@@ -54,14 +64,50 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     parser.set_defaults(execute=execute_poison)
 
 
+def _add_variations(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add(
+        "--shards",
+        type=int,
+        metavar="N",
+        help=f"Number of shards of each incident, 1 to {MAX_SHARDS} (default: its own)",
+    )
+    add(
+        "--max-parked-keys",
+        type=int,
+        metavar="N",
+        help="The parking lot's max_parked_keys (default: no limit)",
+    )
+    add(
+        "--environments",
+        type=int,
+        metavar="N",
+        help="Number of execution environments that take turns, except with a sink or a large "
+        "stream (default: the incident's own)",
+    )
+    add("--fault-s", type=int, metavar="S", help="Duration of a large-* fault (default: its own)")
+    add(
+        "--unique-keys",
+        action="store_const",
+        const=True,
+        help="Give each record of a large-* incident its own key",
+    )
+    add(
+        "--new-environments",
+        action="store_const",
+        const=True,
+        help="Replace all execution environments when a large-* fault begins and ends",
+    )
+
+
 def execute_poison(given: argparse.Namespace) -> int:
     from shardlane_lab.report.poison import write_poison
     from shardlane_lab.report.text import markdown_report, text_report
 
-    if given.incident:
-        return _execute_incidents(given)
-    if given.shards is not None:
-        raise LabError("--shards requires --incident")
+    names = INCIDENT_NAMES if "all" in (given.incident or ()) else tuple(given.incident or ())
+    _check_variations(given, names)
+    if names:
+        return _execute_incidents(given, names)
     figures = compared(given.seed)
     print((markdown_report if given.markdown else text_report)([], figures))
     if given.out is not None:
@@ -76,48 +122,74 @@ def execute_poison(given: argparse.Namespace) -> int:
     return 0
 
 
-def _execute_incidents(given: argparse.Namespace) -> int:
-    from rich.console import Console
+def _check_variations(given: argparse.Namespace, names: tuple[str, ...]) -> None:
+    for option, incidents in _APPLIES_TO.items():
+        value, flag = getattr(given, option), f"--{option.replace('_', '-')}"
+        if value is None:
+            continue
+        if not names:
+            raise LabError(f"{flag} requires --incident")
+        if not set(names) & set(incidents):
+            raise LabError(f"{flag} applies only to these incidents: {', '.join(incidents)}")
+        if option in _MAXIMUMS and not 1 <= value <= _MAXIMUMS[option]:
+            raise LabError(f"{flag} must be an integer from 1 to {_MAXIMUMS[option]}, got {value}")
 
-    from shardlane_lab.incidents.play import CONSUMERS, SINK_CONSUMERS, play, play_sink
-    from shardlane_lab.report.incidents import (
-        Results,
-        SinkResults,
-        incident_table,
-        sink_table,
-        write_incidents,
-    )
+
+def _execute_incidents(given: argparse.Namespace, names: tuple[str, ...]) -> int:
+    from shardlane_lab.incidents import play
+    from shardlane_lab.report import incidents as report
     from shardlane_lab.report.text import markdown_table, text_table
 
     if given.svg is not None:
         raise LabError("--svg cannot be combined with --incident")
-    if given.shards is not None and not 1 <= given.shards <= MAX_SHARDS:
-        raise LabError(f"--shards must be an integer from 1 to {MAX_SHARDS}, got {given.shards}")
-    shards = {} if given.shards is None else {"shards": given.shards}
     if given.out is not None:
         given.out.mkdir(parents=True, exist_ok=True)
-    names = INCIDENT_NAMES if "all" in given.incident else given.incident
-    results: Results = {name: {} for name in names if name in INCIDENTS}
-    sinks: SinkResults = {name: {} for name in names if name in SINK_INCIDENTS}
-    with Console(stderr=True).status("Simulating …") as status:
-        for name, by_consumer in results.items():
-            for label, consumer in CONSUMERS.items():
-                status.update(f"Simulating {name}: {label} …")
-                by_consumer[label] = play(
-                    replace(INCIDENTS[name], **shards), consumer, seed=given.seed
-                )
-        for name, rows in sinks.items():
-            for label, consumer in SINK_CONSUMERS.items():
-                status.update(f"Simulating {name}: {label} …")
-                rows[label] = play_sink(
-                    replace(SINK_INCIDENTS[name], **shards), consumer, seed=given.seed
-                )
+    incidents, sinks, large = (
+        {name: _varied(name, known[name], given) for name in names if name in known}
+        for known in (INCIDENTS, SINK_INCIDENTS, LARGE_INCIDENTS)
+    )
+    results = _play_all(play.play, incidents, play.CONSUMERS, given)
+    sink_results = _play_all(play.play_sink, sinks, play.SINK_CONSUMERS, given)
+    large_results = _play_all(play.play_large, large, play.LARGE_CONSUMERS, given)
+    tables = (
+        report.incident_table(incidents, results),
+        report.sink_table(sinks, sink_results),
+        report.large_table(large, large_results),
+    )
     render = markdown_table if given.markdown else text_table
-    tables = (incident_table(results, given.shards), sink_table(sinks, given.shards))
     print("\n\n".join(render(table) for table in tables if table.groups))
     if given.out is not None:
-        print(f"Results: {write_incidents(given.out, results, sinks, given.seed)}")
+        path = report.write_incidents(given.out, results, sink_results, large_results, given.seed)
+        print(f"Results: {path}")
     return 0
+
+
+def _varied(name: str, incident: Any, given: argparse.Namespace) -> Any:
+    changes = {
+        option: value
+        for option, incidents in _APPLIES_TO.items()
+        if name in incidents and (value := getattr(given, option)) is not None
+    }
+    changes.pop("max_parked_keys", None)  # It belongs to the consumer.
+    return replace(incident, **changes)
+
+
+def _play_all(
+    play: Callable[..., _Result],
+    incidents: Mapping[str, Any],
+    consumers: Mapping[str, Consumer],
+    given: argparse.Namespace,
+) -> dict[str, dict[str, _Result]]:
+    from rich.console import Console
+
+    results: dict[str, dict[str, _Result]] = {name: {} for name in incidents}
+    with Console(stderr=True).status("Simulating …") as status:
+        for name, incident in incidents.items():
+            for label, consumer in consumers.items():
+                status.update(f"Simulating {name}: {label} …")
+                limited = replace(consumer, max_parked_keys=given.max_parked_keys)
+                results[name][label] = play(incident, limited, seed=given.seed)
+    return results
 
 
 def compared(seed: int = 1) -> PoisonFigures:

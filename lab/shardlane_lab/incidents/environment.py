@@ -99,11 +99,16 @@ class ExecutionEnvironment:
         """Return the host of a processor that runs here, with Lambda's timeout handling."""
         return Host(self.run, self.watch, MemoryNotes(), self.overlap, has_runtime=lambda: True)
 
-    def _sleep_until(self, end_s: float) -> None:
+    def wait_for_turn(self) -> None:
+        """Pause until every other process has reached this one's time."""
+        self._sleep_until(self._now_s, slice_s=0.0)
+
+    def _sleep_until(self, end_s: float, slice_s: float = SLICE_S) -> None:
         if not self.is_alive:
             self.kill()
-        self._now_s = min(max(self._now_s, end_s), self._deadline_s)
-        if self._now_s - self._resumed_s >= SLICE_S and not self._is_overlapping:
+        if end_s > self._now_s:
+            self._now_s = end_s if end_s < self._deadline_s else self._deadline_s
+        if self._now_s - self._resumed_s >= slice_s and not self._is_overlapping:
             self._paused.put(None)
             self._resumed.get()
             self._resumed_s = self._now_s

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
 
 from shardlane_lab.incidents.environment import ExecutionEnvironment
+from shardlane_lab.incidents.large import LargeIncident
 from shardlane_lab.incidents.scenarios import BAD, GOOD, HOPELESS, START_S, Incident
 from shardlane_lab.incidents.simulation import (
     BISECTING_MAPPING,
     DEFAULT_MAPPING,
+    REDRIVE_INTERVAL_S,
     Consumer,
     SentRecord,
     Simulation,
@@ -30,10 +32,19 @@ SINK_CONSUMERS: Mapping[str, Consumer] = {
     "shardlane, bulk_size=100": Consumer(bulk_size=100),
     "Powertools": CONSUMERS["Powertools"],
 }
+LARGE_CONSUMERS = {label: CONSUMERS[label] for label in ("shardlane", "Powertools")}
 MAX_RECOVERY_S = 7_200
 """A run ends this long after the fix, even if records are still waiting."""
 CAUGHT_UP_S = 3
 """A consumer has recovered when no recoverable key is parked and no older record is waiting."""
+DELAYED_S = 3
+"""A healthy record is delayed if it waits for longer."""
+MAX_LAG_S = 5
+"""A large stream has caught up once no shard is further behind, and stays so for ``_STEADY_S``."""
+MAX_CATCH_UP_S = 300
+"""The traffic of a large stream ends this long after the fix, even if it has not caught up."""
+_STEADY_S = 10
+_LARGE_START_S = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +68,26 @@ class IncidentResult:
     max_parked_per_hour: int
     table_requests: int = 0
     throttled_requests: int = 0
+    delayed_share: float | None = None
+    """The share of the healthy keys' records that waited for more than ``DELAYED_S``."""
+    max_retries_used: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LargeResult:
+    records: int
+    catch_up_s: float | None
+    """From the fix until the stream caught up, or None if that took over ``MAX_CATCH_UP_S``."""
+    delayed_share: float | None
+    """Of the healthy records that arrived during the fault, or None if there were none."""
+    max_parked_keys: int
+    max_retries_used: int
+    lost: int
+    """Records that were not handled when the traffic had ended and the lot had drained."""
+    duplicates: int
+    out_of_order: int
+    table_requests: int
+    throttled_requests: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +115,9 @@ def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1)
         if record.key.startswith(failing):
             incident.fail(environment)
 
-    with Simulation(consumer, fault, seed=seed, shards=incident.shards) as simulation:
+    with Simulation(
+        consumer, fault, seed=seed, shards=incident.shards, environments=incident.environments
+    ) as simulation:
         for _ in range(START_S):
             simulation.put(["warm-up"] * 10)
             simulation.run(1)
@@ -127,6 +160,82 @@ def play_sink(
     )
 
 
+def play_large(
+    incident: LargeIncident, consumer: Consumer = RECOMMENDED, *, seed: int = 1
+) -> LargeResult:
+    fixed_s = _LARGE_START_S + incident.fault_s
+
+    def fault(record: SentRecord, environment: ExecutionEnvironment) -> None:
+        if _LARGE_START_S <= environment.monotonic_s() < fixed_s and record.key.startswith(BAD):
+            incident.fail(environment)
+
+    with Simulation(
+        consumer,
+        fault,
+        seed=seed,
+        shards=incident.shards,
+        interleaved=True,
+        first_redrive_s=(fixed_s - 5) % REDRIVE_INTERVAL_S,  # The fix just misses a redrive.
+    ) as simulation:
+        catch_up_s = _send_until_caught_up(simulation, incident, fixed_s)
+        _drain(simulation, fixed_s + MAX_RECOVERY_S)
+        records = simulation.records
+        during = (each for each in records if _LARGE_START_S <= each.arrival_s < fixed_s)
+        return LargeResult(
+            records=len(records),
+            catch_up_s=catch_up_s,
+            delayed_share=_delayed_share(_healthy_waits_s(during, simulation.now_s)),
+            max_parked_keys=simulation.max_parked_keys,
+            max_retries_used=simulation.max_retries_used,
+            lost=sum(each.done_s is None for each in records),
+            duplicates=sum(each.effects - 1 for each in records if each.effects > 1),
+            out_of_order=simulation.inversions,
+            table_requests=simulation.table.requests,
+            throttled_requests=simulation.table.throttled,
+        )
+
+
+def _send_until_caught_up(
+    simulation: Simulation, incident: LargeIncident, fixed_s: int
+) -> int | None:
+    """Return the seconds from the fix until the stream caught up."""
+    simulation.run(1 - simulation.now_s)  # The mapping starts within the first second.
+    caught_up_s, second = fixed_s, 1
+    while second < caught_up_s + _STEADY_S:
+        if caught_up_s > fixed_s + MAX_CATCH_UP_S:
+            return None
+        if incident.new_environments and second in (_LARGE_START_S, fixed_s):
+            simulation.replace_environments()
+        for shard in range(incident.shards):
+            simulation.put(incident.keys(shard, second), shard)
+        simulation.run(1)
+        second += 1
+        if second >= fixed_s and simulation.lag_s > MAX_LAG_S:
+            caught_up_s = second + 1
+    return caught_up_s - fixed_s
+
+
+def _drain(simulation: Simulation, until_s: float) -> None:
+    """Let the mapping and then the schedule finish, so that an unhandled record is a lost one."""
+    while simulation.lag_s and simulation.now_s < until_s:
+        simulation.run(1)
+    simulation.stop_mapping()
+    while simulation.parked_keys and simulation.now_s < until_s:
+        simulation.run(REDRIVE_INTERVAL_S)
+
+
+def _healthy_waits_s(records: Iterable[SentRecord], now_s: float) -> list[float]:
+    return [
+        (each.done_s or now_s) - each.arrival_s
+        for each in records
+        if each.key.startswith(GOOD) and (each.done_s or not each.discarded)
+    ]
+
+
+def _delayed_share(waits_s: list[float]) -> float | None:
+    return sum(each > DELAYED_S for each in waits_s) / len(waits_s) if waits_s else None
+
+
 class _Backlog:
     """Tracks the oldest record that can still be handled."""
 
@@ -152,11 +261,7 @@ class _Backlog:
 def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) -> IncidentResult:
     records, parked_s = simulation.records, sorted(simulation.table.parked_at_s)
     unhandled = [each for each in records if each.done_s is None]
-    waits_s = (
-        (each.done_s or simulation.now_s) - each.arrival_s
-        for each in records
-        if each.key.startswith(GOOD) and (each.done_s or not each.discarded)
-    )
+    waits_s = _healthy_waits_s(records, simulation.now_s)
     successes_s = (each.done_s - fixed_s for each in records if each.done_s and BAD in each.key)
     per_hour = (bisect_left(parked_s, at_s + 3_600) - n for n, at_s in enumerate(parked_s))
     return IncidentResult(
@@ -173,4 +278,6 @@ def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) ->
         max_parked_per_hour=max(per_hour, default=0),
         table_requests=simulation.table.requests,
         throttled_requests=simulation.table.throttled,
+        delayed_share=_delayed_share(waits_s),
+        max_retries_used=simulation.max_retries_used,
     )

@@ -40,6 +40,8 @@ class Incident:
     fail: Callable[[ExecutionEnvironment], None] = reject
     shards: int = 1
     """The traffic is spread over this many shards."""
+    environments: int = 1
+    """This many execution environments take turns."""
 
 
 def bad_records(one_in: int = 1_000, seconds: int = 1_200) -> Incident:
@@ -147,6 +149,43 @@ def hopeless_keys(keys: int = 1_000, fixed_after_s: int = 30) -> Incident:
     )
 
 
+def slow_keys(keys: int = 1, seconds: int = 420) -> Incident:
+    def time_out(environment: ExecutionEnvironment) -> None:
+        environment.sleep_s(10)
+        raise TimeoutError("read timed out")
+
+    subject = "One parked key times out" if keys == 1 else f"{keys} parked keys time out"
+    return _parked_keys_change(f"{subject} after 10 s", keys, seconds, time_out)
+
+
+def hanging_keys(keys: int = 20, seconds: int = 420) -> Incident:
+    def hang(environment: ExecutionEnvironment) -> None:
+        environment.sleep_s(3_600)
+
+    return _parked_keys_change(f"{keys} parked keys hang", keys, seconds, hang)
+
+
+def _parked_keys_change(
+    title: str, keys: int, seconds: int, fail: Callable[[ExecutionEnvironment], None]
+) -> Incident:
+    """The keys are parked for an invalid record, and fail in another way after half a minute.
+    Each receives one record per second, beside 20 healthy records."""
+    per_s = keys + 20
+
+    def fail_later(environment: ExecutionEnvironment) -> None:
+        (reject if environment.monotonic_s() < START_S + 30 else fail)(environment)
+
+    return Incident(
+        title=title,
+        records_per_s=per_s,
+        key_of=lambda n: f"{BAD if n % per_s >= 20 else GOOD}-{n % per_s}",
+        traffic_s=seconds,
+        fixed_s=seconds,
+        fail=fail_later,
+        environments=10,
+    )
+
+
 INCIDENTS: Mapping[str, Incident] = {
     "bad-records": bad_records(),
     "bad-release": bad_release(),
@@ -159,4 +198,7 @@ INCIDENTS: Mapping[str, Incident] = {
     "hot-key": hot_key(),
     "hot-key-150": hot_key(150),
     "hopeless-keys": hopeless_keys(),
+    "slow-key": slow_keys(),
+    "slow-keys": slow_keys(5),
+    "hanging-keys": hanging_keys(),
 }

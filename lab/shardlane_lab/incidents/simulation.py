@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import gc
 import logging
-from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from binascii import a2b_base64
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from random import Random
@@ -23,12 +24,14 @@ from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFai
 from shardlane.batch.host import Host
 from shardlane.parking.redrive import redrive_event
 from shardlane.policy import OnFailure
-from shardlane_lab.aws.mapping_config import MappingConfig
-from shardlane_lab.aws.trial import MappingTrial, TrialSettings
+from shardlane_lab.aws.mapping import EventSourceMapping, create_stream
+from shardlane_lab.aws.mapping_config import MappingConfig, MappingIdentity
+from shardlane_lab.aws.sandbox import InvokeResult, failure
 from shardlane_lab.incidents.environment import ExecutionEnvironment, ProcessKilled
+from shardlane_lab.incidents.stream import SentRecord as SentRecord
+from shardlane_lab.incidents.stream import SimulatedStream
 from shardlane_lab.incidents.table import SimulatedTable
-from shardlane_lab.kinesis.shard import hash_key
-from shardlane_lab.virtual_time import wall_ms
+from shardlane_lab.virtual_time import VirtualTimeLoop, wall_ms
 
 CONSUMER = "incident"
 TIMEOUT_S = 30.0
@@ -48,6 +51,8 @@ KEYED_MAPPING = replace(BISECTING_MAPPING, maximum_retry_attempts=2_000)
 """The mapping that ``KeyedConsumer`` creates."""
 
 _SILENT = logging.Logger("incident", logging.CRITICAL)
+_GC_THRESHOLDS = (100_000, 50, 1_000)
+"""With Python's defaults, scanning the live records takes a quarter of a run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,22 +70,8 @@ class Consumer:
     """Several workers are tasks of an async handler."""
     bulk_size: int | None = None
     """A bulk handler reports rejected records with ``PartialFailure``."""
-
-
-@dataclass(eq=False, slots=True)
-class SentRecord:
-    """A record and what happened to it. Times are seconds since the start of the simulation."""
-
-    index: int
-    key: str
-    arrival_s: float
-    done_s: float | None = None
-    """The time of the handler's first success."""
-    calls: int = 0
-    effects: int = 0
-    """The number of successful handler calls."""
-    discarded: bool = False
-    """Whether the mapping sent it to the on-failure destination."""
+    max_parked_keys: int | None = None
+    timeout_s: float = TIMEOUT_S
 
 
 Fault = Callable[[SentRecord, ExecutionEnvironment], float | None]
@@ -89,34 +80,64 @@ _Function = Callable[[Any, Any], Any]
 
 
 class Simulation:
-    """Put records and let time pass inside a ``with`` block, then read ``records``."""
+    """Put records and let time pass inside a ``with`` block, then read ``records``.
 
-    def __init__(self, consumer: Consumer, fault: Fault, *, seed: int = 1, shards: int = 1) -> None:
-        self.records: list[SentRecord] = []
+    Args:
+        environments: This many execution environments take turns. With one, Lambda reuses the
+            most recent environment, and starts another only when all are busy.
+        interleaved: Whether shards are polled at different moments of the second, and their
+            requests reach the table in the order of their times. This takes longer to simulate.
+        first_redrive_s: When the schedule fires for the first time.
+    """
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        fault: Fault,
+        *,
+        seed: int = 1,
+        shards: int = 1,
+        environments: int = 1,
+        interleaved: bool = False,
+        first_redrive_s: float = REDRIVE_INTERVAL_S,
+    ) -> None:
+        self._stream = SimulatedStream(shards, Random(f"{seed}/polls") if interleaved else None)
+        self.records = self._stream.records
         self.inversions = 0
         """Handler calls that started before an earlier record of the same key was handled."""
-        self.table = SimulatedTable()
-        self._consumer, self._fault = consumer, fault
+        self.table = SimulatedTable(interleaved=interleaved)
+        self._consumer, self._fault, self._environments = consumer, fault, environments
         self._random = Random(f"{seed}/waits")
-        self._unhandled: dict[str, deque[SentRecord]] = defaultdict(deque)
-        self._indexes: dict[str, int] = {}
-        self._idle: list[tuple[ExecutionEnvironment, _Function]] = []
+        self._idle: deque[tuple[ExecutionEnvironment, _Function]] = deque()
         self._errors: list[Exception] = []
-        settings = TrialSettings(timeout_s=TIMEOUT_S, seed=seed, shards=shards)
-        self._trial = MappingTrial(self._invoke, consumer.mapping, settings)
-        self._schedule = self._trial.do(self._start_schedule())
+        self._runner = asyncio.Runner(loop_factory=VirtualTimeLoop)
+        self._loop = self._runner.get_loop()
+        arn = self._loop.run_until_complete(create_stream(self._stream, "orders", shards=shards))
+        self._mapping = EventSourceMapping(
+            config=consumer.mapping,
+            identity=MappingIdentity(uuid=CONSUMER, function_name=CONSUMER, stream_arn=arn),
+            kinesis=self._stream,
+            invoke=self._invoke,
+            wall_ms=wall_ms,
+            destination=self._discard if consumer.mapping.on_failure else None,
+            rng=Random(seed),
+        )
+        self._polling = self._loop.create_task(self._mapping.run())
+        self._wait(self._mapping.ready.wait())
+        self._schedule = self._loop.create_task(self._run_schedule(first_redrive_s))
 
     def __enter__(self) -> Self:
-        logging.getLogger("shardlane_lab").addFilter(self._drop_log_entry)
+        self._gc_thresholds = gc.get_threshold()
+        gc.set_threshold(*_GC_THRESHOLDS)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._trial.close()
-        logging.getLogger("shardlane_lab").removeFilter(self._drop_log_entry)
+        gc.set_threshold(*self._gc_thresholds)
+        self._runner.close()
 
     @property
     def now_s(self) -> float:
-        return self._trial.now_s
+        return self._loop.time()
 
     @property
     def parked_keys(self) -> int:
@@ -126,68 +147,74 @@ class Simulation:
     def max_parked_keys(self) -> int:
         return self.table.max_parked_keys
 
-    def put(self, keys: Sequence[str]) -> None:
-        """Put one record for each key."""
-        new = [SentRecord(n, key, self.now_s) for n, key in enumerate(keys, len(self.records))]
-        self.records += new
-        for record in new:
-            self._unhandled[record.key].append(record)
-        numbers = self._trial.put_all([(str(each.index), each.key) for each in new])
-        self._indexes.update(zip(numbers, (each.index for each in new), strict=True))
+    @property
+    def max_retries_used(self) -> int:
+        """The most of the mapping's retries that one batch has used."""
+        return self._mapping.max_retries_used
+
+    @property
+    def lag_s(self) -> float:
+        """The age of the oldest record that the mapping has yet to settle."""
+        oldest_s = self._stream.oldest_waiting_s(self._mapping.checkpoints.shards)
+        return 0.0 if oldest_s is None else self.now_s - oldest_s
+
+    def put(self, keys: Sequence[str], shard: int | None = None) -> None:
+        """Put one record for each key. Without ``shard``, the key's hash chooses one."""
+        self._stream.put(keys, self.now_s, shard)
 
     def run(self, seconds: float) -> None:
         """Let time pass. Raises any exception that unexpectedly escaped from the function."""
-        trial = self._trial
-        trial.run(seconds)
+        self._wait(asyncio.sleep(seconds))
         if self._errors:
             raise self._errors[0]
-        for message in trial.on_failure:
-            batch = message["KinesisBatchInfo"]
-            first, last = (self._indexes[batch[f"{end}SequenceNumber"]] for end in ("start", "end"))
-            shard = self._shard_of(self.records[first])
-            for record in self.records[first : last + 1]:
-                record.discarded |= self._shard_of(record) == shard
-        for history in (trial.on_failure, trial.invocations, trial.metrics):
-            history.clear()
+
+    def replace_environments(self) -> None:
+        """Use new environments from now on, as after a deployment. Running invocations finish."""
+        self._idle = deque()
 
     def stop_mapping(self) -> None:
         """Stop polling, so that days in which only the schedule matters pass quickly."""
-        self._trial.stop()
+        self._mapping.stop()
+        self._loop.run_until_complete(self._polling)
 
-    def _shard_of(self, record: SentRecord) -> int:
-        return hash_key(record.key) * self._trial.settings.shards >> 128
+    def _wait(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run the loop until ``work`` ends, or raise the error that ended the mapping."""
+        tasks: list[asyncio.Task[Any]] = [self._loop.create_task(work)]
+        tasks += [] if self._polling.done() else [self._polling]
+        self._loop.run_until_complete(asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))
+        if self._polling.done():
+            self._polling.result()
 
-    def _drop_log_entry(self, entry: logging.LogRecord) -> bool:
-        return False  # The trial logs each failed invocation, and these fail on purpose.
+    async def _discard(self, message: dict[str, Any]) -> None:
+        self._stream.discard(message["KinesisBatchInfo"])
 
-    async def _start_schedule(self) -> asyncio.Task[None]:
-        return asyncio.create_task(self._run_schedule())
-
-    async def _run_schedule(self) -> None:
-        for due_s in count(REDRIVE_INTERVAL_S, REDRIVE_INTERVAL_S):
+    async def _run_schedule(self, first_s: float) -> None:
+        arn = self._mapping.identity.stream_arn
+        for due_s in count(first_s, REDRIVE_INTERVAL_S):
             await asyncio.sleep(due_s - self.now_s)
-            if not self.table.parked_at_s:
-                continue  # Only a consumer that parks has a schedule.
-            with contextlib.suppress(Exception):  # _invoke keeps the unexpected ones.
-                event = redrive_event(source_arn=self._trial.stream_arn, time_ms=wall_ms())
-                await self._invoke(event, None)
+            if self.table.parked_at_s:  # Only a consumer that parks has a schedule.
+                await self._invoke(redrive_event(source_arn=arn, time_ms=wall_ms()))
 
-    async def _invoke(self, event: Any, context: Any) -> Any:
-        environment, function = self._idle.pop() if self._idle else self._cold_start()
+    async def _invoke(self, event: Any) -> InvokeResult:
+        idle = self._idle
+        if len(idle) < self._environments:
+            environment, function = self._cold_start()
+        else:
+            environment, function = idle.popleft() if self._environments > 1 else idle.pop()
         try:
-            return await environment.invoke(lambda: function(event, environment))
-        except ProcessKilled:
-            raise RuntimeError("the function's process ended") from None
-        except Exception as error:
-            if not isinstance(error, BatchProcessingError):
+            response = await environment.invoke(lambda: function(event, environment))
+            return InvokeResult(payload=response)
+        except (ProcessKilled, Exception) as error:
+            if isinstance(error, Exception) and not isinstance(error, BatchProcessingError):
                 self._errors.append(error)
-            raise
+            return failure({"errorType": type(error).__name__})
         finally:
             if environment.is_alive:
-                self._idle.append((environment, function))
+                idle.append((environment, function))
 
     def _cold_start(self) -> tuple[ExecutionEnvironment, _Function]:
-        environment, consumer = ExecutionEnvironment(TIMEOUT_S), self._consumer
+        consumer = self._consumer
+        environment = ExecutionEnvironment(consumer.timeout_s)
         processor: Any
         handle = self._handler(environment)
 
@@ -198,13 +225,14 @@ class Simulation:
             processor = BatchProcessor(EventType.KinesisDataStreams)
             return environment, function
         store = self.table.client(environment)
+        lot = ParkingLot(consumer=CONSUMER, store=store, max_parked_keys=consumer.max_parked_keys)
 
         class Simulated(KeyedBatchProcessor):
             def _host(self) -> Host:
                 return environment.host()
 
         processor = Simulated(
-            on_failure=consumer.on_failure(ParkingLot(consumer=CONSUMER, store=store)),
+            on_failure=consumer.on_failure(lot),
             workers=consumer.workers,
             bulk_size=consumer.bulk_size,
             clock=environment,
@@ -262,19 +290,15 @@ class Simulation:
             raise PartialFailure(errors)
 
     def _sent(self, record: Record) -> SentRecord:
-        return self.records[int(record.kinesis.data_as_bytes())]
+        return self.records[int(a2b_base64(record["kinesis"]["data"]))]
 
     def _start(self, record: Record) -> SentRecord:
         sent = self._sent(record)
-        unhandled = self._unhandled.get(sent.key)
         sent.calls += 1
-        self.inversions += bool(unhandled and unhandled[0].index < sent.index)
+        self.inversions += not sent.is_next()
         return sent
 
     def _succeed(self, sent: SentRecord, environment: ExecutionEnvironment) -> None:
         sent.effects += 1
         if sent.done_s is None:
             sent.done_s = environment.monotonic_s()
-            self._unhandled[sent.key].remove(sent)
-            if not self._unhandled[sent.key]:
-                del self._unhandled[sent.key]

@@ -1,11 +1,11 @@
 """The simulated parking table: requests take time, and partitions throttle as DynamoDB's do.
 
-Every partition key is a partition of its own, which has no burst capacity and is never split.
+Every partition key is a partition of its own. A throttled request costs nothing, and a failed
+condition costs as much as a write. Transactions never conflict.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from math import ceil
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.notes import Marker
 from shardlane.parking.stores import First, MemoryParkingStore, Parked, ParkedKey
+from shardlane_lab.incidents import capacity
 from shardlane_lab.incidents.environment import ExecutionEnvironment
 
 TABLE_CALL_S = 0.005
@@ -20,8 +21,6 @@ REQUEST_CPU_S = 0.0021
 """What boto3 needs for one request on a whole vCPU."""
 ITEM_CPU_S = 0.00005
 """The same for each item of a request that reads or writes several."""
-READ_UNITS_PER_S = 3_000
-WRITE_UNITS_PER_S = 1_000
 TRANSACTION_FACTOR = 2
 
 _RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 180, 100
@@ -37,14 +36,18 @@ _Units = dict[str, int]
 class SimulatedTable:
     """The items, capacity and statistics that all processes share."""
 
-    def __init__(self, store: MemoryParkingStore | None = None) -> None:
+    def __init__(
+        self, store: MemoryParkingStore | None = None, *, interleaved: bool = False
+    ) -> None:
         self.store = store or MemoryParkingStore()
+        self.interleaved = interleaved
+        """Whether requests arrive strictly in the order of their times."""
         self.requests = self.throttled = 0
         self.parked_keys = self.max_parked_keys = 0
         self.parked_at_s: list[float] = []
         """The times at which keys were parked."""
-        self._used: defaultdict[tuple[int, int], Counter[str]] = defaultdict(Counter)
-        """Consumed units by second and limit. Processes are not all in the same second."""
+        self._reads = capacity.Capacity(capacity.PARTITION_READ_UNITS, capacity.TABLE_READ_UNITS)
+        self._writes = capacity.Capacity(capacity.PARTITION_WRITE_UNITS, capacity.TABLE_WRITE_UNITS)
 
     def client(self, environment: ExecutionEnvironment) -> Any:
         """Return the ``ParkingStore`` of one process."""
@@ -53,12 +56,13 @@ class SimulatedTable:
     def request(self, now_s: float, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call a method of the store, or raise ``StoreUnavailable`` without any effect."""
         self.requests += 1
-        if method not in _READS:
-            self._consume(now_s, WRITE_UNITS_PER_S, _write_units(method, args))
-        result = getattr(self.store, method)(*args, **kwargs)
         if method in _READS:
-            self._consume(now_s, READ_UNITS_PER_S, _read_units(method, args, result))
-        elif result is First.PARKED:
+            return self._read(now_s, method, args, kwargs)
+        units = _write_units(method, args)
+        self._admit(self._writes.available(now_s, units))
+        self._writes.charge(units)
+        result = getattr(self.store, method)(*args, **kwargs)
+        if result is First.PARKED:
             self.parked_at_s.append(now_s)
             self.parked_keys += 1
             self.max_parked_keys = max(self.max_parked_keys, self.parked_keys)
@@ -66,15 +70,22 @@ class SimulatedTable:
             self.parked_keys -= 1
         return result
 
-    def _consume(self, now_s: float, limit: int, units: _Units) -> None:
-        used = self._used[int(now_s), limit]
-        for partition, count in units.items():
-            if partition in used and used[partition] + count > limit:
-                self.throttled += 1
-                raise StoreUnavailable("the simulated table throttled the request")
-        used.update(units)
-        if len(self._used) > 200:
-            del self._used[next(iter(self._used))]
+    def _read(
+        self, now_s: float, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        partition = _read_partition(method, args)
+        available = self._reads.available(now_s, [partition])
+        self._admit(available)
+        if method == "find_keys":  # BatchGetItem returns the keys for which it has capacity.
+            args = (args[0], args[1][:available])
+        result = getattr(self.store, method)(*args, **kwargs)
+        self._reads.charge({partition: _read_units(method, args, result)})
+        return result
+
+    def _admit(self, available: int) -> None:
+        if available <= 0:
+            self.throttled += 1
+            raise StoreUnavailable("the simulated table throttled the request")
 
 
 class _Client:
@@ -93,6 +104,8 @@ class _Client:
             environment = self._environment
             environment.compute(REQUEST_CPU_S + ITEM_CPU_S * _items_written(method, args))
             environment.sleep_s(TABLE_CALL_S)
+            if self._table.interleaved:
+                environment.wait_for_turn()
             result = self._table.request(environment.monotonic_s(), method, *args, **kwargs)
             if isinstance(result, list):
                 environment.compute(ITEM_CPU_S * len(result))
@@ -108,7 +121,7 @@ def _items_written(method: str, args: tuple[Any, ...]) -> int:
 
 
 def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
-    """Items that are written once per run or per crash are not counted."""
+    """The texts of notes, attempt counts and the state of the sweep are not counted."""
     factor, units = 1, {}
     match method:
         case "park_first":
@@ -121,27 +134,40 @@ def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
             units = {args[0].key_hash: _kilobytes(args)}
         case "acquire" | "extend" | "release" | "lift" | "reschedule":
             units = {_KEYS: 1}
+        case "write_note" | "delete_note":
+            factor, units = TRANSACTION_FACTOR, {_KEYS: 1}
         case "put_hint" | "delete_hint":
             units = {f"hints {args[0].level}": 1}
     return {partition: factor * count for partition, count in units.items()}
 
 
-def _read_units(method: str, args: tuple[Any, ...], result: Any) -> _Units:
-    partition, size_bytes = _KEYS, 0
+def _read_partition(method: str, args: tuple[Any, ...]) -> str:
+    match method:
+        case "parked":
+            return str(args[1])
+        case "occupant":
+            return str(args[0].key_hash)
+        case "hints":
+            return f"hints {args[1]}"
+    return _KEYS
+
+
+def _read_units(method: str, args: tuple[Any, ...], result: Any) -> int:
+    size_bytes = 0
     match method:
         case "find_keys":
-            return {_KEYS: len(result)}
+            return len(result)
         case "keys":
             size_bytes = sum(map(_key_bytes, result))
         case "count_keys":
             size_bytes = result * _KEY_BYTES
         case "parked":
-            partition, size_bytes = args[1], sum(map(_record_bytes, result))
+            size_bytes = sum(map(_record_bytes, result))
         case "occupant":
-            partition, size_bytes = args[0].key_hash, _record_bytes(args[0])
+            size_bytes = _record_bytes(args[0])
         case "hints":
-            partition, size_bytes = f"hints {args[1]}", len(result) * _HINT_BYTES
-    return {partition: max(1, ceil(size_bytes / 4_096))}
+            size_bytes = len(result) * _HINT_BYTES
+    return max(1, ceil(size_bytes / 4_096))
 
 
 def _kilobytes(records: Iterable[Parked]) -> int:

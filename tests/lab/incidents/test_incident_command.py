@@ -47,10 +47,33 @@ def test_an_incident_can_have_several_shards(monkeypatch, tmp_path, capsys):
     assert bisecting["unhandled"] == bisecting["discarded"] > 0
 
 
-@pytest.mark.parametrize("options", [["--shards", "2"], ["--incident", "crash", "--shards", "0"]])
-def test_an_invalid_number_of_shards_is_rejected(options, capsys):
-    assert main(["poison", *options]) == 2
-    assert "--shards" in capsys.readouterr().err
+def test_a_large_stream_is_played_beside_powertools(tmp_path, capsys):
+    options = ["--shards", "2", "--fault-s", "4", "--max-parked-keys", "5", "--unique-keys"]
+    options += ["--new-environments", "--out", str(tmp_path)]
+    assert main(["poison", "--incident", "large-tenant", *options]) == 0
+    assert "unique keys, new environments" in " ".join(capsys.readouterr().out.split())
+    results = json.loads((tmp_path / "incidents.json").read_text())["large_streams"]
+    ours, theirs = results["large-tenant"].values()
+    assert 5 <= ours["max_parked_keys"] <= 10
+    assert (ours["lost"], ours["out_of_order"]) == (0, 0)
+    assert (theirs["max_retries_used"], theirs["lost"]) == (4, 0)
+    assert theirs["duplicates"] > 0
+    assert theirs["delayed_share"] > 0.5
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--shards 2", "--shards requires --incident"),
+        ("--incident crash --shards 0", "--shards must be an integer from 1 to 300, got 0"),
+        ("--incident crash --max-parked-keys -1", "--max-parked-keys must be an integer from 1"),
+        ("--incident crash --unique-keys", "--unique-keys applies only to these incidents: large-"),
+        ("--incident flapping --environments 2", "--environments applies only to"),
+    ],
+)
+def test_an_invalid_variation_is_rejected(options, message, capsys):
+    assert main(["poison", *options.split()]) == 2
+    assert message in capsys.readouterr().err
 
 
 def test_incidents_have_no_plot(tmp_path, capsys):

@@ -20,18 +20,33 @@ def test_one_key_accepts_500_small_records_per_second():
     for first in range(1, 501, 50):
         park(1, first)
     with pytest.raises(StoreUnavailable):
-        park(1.9, 501)
+        park(1, 501)
     assert table.store.depth(CONSUMER, ALICE) == 501
-    park(1.9, 1, "bob")
-    park(2, 501)
-
-
-def test_all_keys_share_3000_lookups_per_second():
-    table, hashes = SimulatedTable(), [key_hash(str(number)) for number in range(100)]
-    for _ in range(30):
-        table.request(0, "find_keys", CONSUMER, hashes)
+    park(1, 1, "bob")
+    park(1.1, 501)
     with pytest.raises(StoreUnavailable):
-        table.request(0, "keys", CONSUMER)
+        park(1.1, 551)
+
+
+def test_all_keys_share_3000_lookups_per_second_without_burst_capacity():
+    table, hashes = SimulatedTable(), [key_hash(str(number)) for number in range(70)]
+    answered = [len(table.request(600, "find_keys", CONSUMER, hashes)) for _ in range(43)]
+    assert answered == [70] * 42 + [60]
+    with pytest.raises(StoreUnavailable):
+        table.request(600, "keys", CONSUMER)
+    assert table.request(600.1, "keys", CONSUMER) == []
+
+
+def test_all_partitions_share_4000_write_units_per_second():
+    table = SimulatedTable()
+
+    def remove(key):
+        table.request(0, "remove", *(parked(number, key) for number in range(50)))
+
+    for number in range(40):
+        remove(f"key-{number}")
+    with pytest.raises(StoreUnavailable):
+        remove("another")
 
 
 def test_overlapping_steps_take_the_time_of_the_busiest_thread():
