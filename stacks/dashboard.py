@@ -14,7 +14,7 @@ from stacks.constructs.dashboard import (
     SectionedDashboard,
     failure_graphs,
     graph,
-    lag_graphs,
+    iterator_age_graph,
     parking_graphs,
     percentile_graph,
     queue_graphs,
@@ -80,23 +80,23 @@ class StageDashboard(SectionedDashboard):
     ) -> None:
         """``consumers`` maps the functions' labels to their metrics, the standard one first.
         ``fan_out`` names all stream consumers. The stack's alarms must already exist."""
-        alarms = [each for each in stack.node.find_all() if isinstance(each, AlarmGroup)]
-        super().__init__(stack, "Dashboard", name=name, alarms=alarms)
+        super().__init__(stack, "Dashboard", name=name)
         watched = list(consumers.values())
         stream = watched[0].stream_name
         self._section(
             "Latency",
             *(_latency_graph(settings, label) for label in consumers),
-            *lag_graphs(stream, watched, fan_out),
+            iterator_age_graph(watched),
         )
-        self._section("Throughput", *throughput_graphs(stream, watched))
-        self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
+        self._section("Parking lot", *parking_graphs(watched))
+        self._alarm_panel([each for each in stack.node.find_all() if isinstance(each, AlarmGroup)])
         self._section(
             "Failures",
             *(widget for each in watched for widget in failure_graphs(each)),
             *queue_graphs(on_failure),
         )
-        self._section("Parking lot", *parking_graphs(watched))
+        self._section("Throughput", *throughput_graphs(stream, watched, fan_out))
+        self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
         memory_mb = [settings.standard.memory_mb, settings.efo.memory_mb]
         self._section("Cost", _cost_graph(watched, memory_mb))
         if worker is not None:

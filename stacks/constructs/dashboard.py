@@ -31,13 +31,13 @@ PROCESSOR_COUNTS = {
 
 
 class SectionedDashboard(Construct):
-    """A dashboard with the alarm states at the top, followed by titled sections of graphs."""
+    """A dashboard that consists of titled sections of graphs and a panel of alarm states."""
 
-    def __init__(
-        self, scope: Construct, construct_id: str, *, name: str, alarms: Iterable[AlarmGroup]
-    ) -> None:
+    def __init__(self, scope: Construct, construct_id: str, *, name: str) -> None:
         super().__init__(scope, construct_id)
         self.dashboard = cloudwatch.Dashboard(self, "Dashboard", dashboard_name=name)
+
+    def _alarm_panel(self, alarms: Iterable[AlarmGroup]) -> None:
         # A reference to a conditional alarm fails the deployment when its condition is false.
         shown = [
             self._by_name_if_exported(alarm) if what == "dead" else alarm
@@ -76,8 +76,9 @@ def _top_level_stack(construct: Construct) -> Stack:
 class ConsumerDashboard(SectionedDashboard):
     """A CloudWatch dashboard for one `KeyedConsumer`.
 
-    It shows alarms, arrival-to-handler latency, iterator age, throughput, throttles, failures and
-    parked keys. The latency graph requires `KeyedConsumer(latency_metric=True)`.
+    It starts with arrival-to-handler latency, iterator age and parked keys. Alarms, failures,
+    throughput and throttles follow. The latency graph requires
+    `KeyedConsumer(latency_metric=True)`.
 
     Args:
         scope: The parent construct.
@@ -111,10 +112,7 @@ class ConsumerDashboard(SectionedDashboard):
         stack, watched = Stack.of(scope), consumer.watched
         label = consumer.name.replace(".", "_")  # A dashboard name cannot contain periods.
         super().__init__(
-            scope,
-            construct_id,
-            name=dashboard_name or f"{stack.stack_name}-{label}-{stack.region}",
-            alarms=[consumer.alarms] if consumer.alarms else [],
+            scope, construct_id, name=dashboard_name or f"{stack.stack_name}-{label}-{stack.region}"
         )
         stream = watched.stream_name
         fan_out = [watched.stream_consumer_name] if watched.stream_consumer_name else []
@@ -124,17 +122,24 @@ class ConsumerDashboard(SectionedDashboard):
             percentile_graph(
                 f"Arrival to handler (ms){hint}", watched.of_processor("ArrivalToHandlerLatency")
             ),
-            *lag_graphs(stream, [watched], fan_out),
+            iterator_age_graph([watched]),
             percentile_graph("Invocation duration (ms)", watched.of_function("Duration")),
         )
-        self._section("Failures", *failure_graphs(watched), *queue_graphs(consumer.on_failure))
         self._section("Parking lot", *parking_graphs([watched]))
-        self._section("Throughput", *throughput_graphs(stream, [watched]))
+        self._alarm_panel([consumer.alarms] if consumer.alarms else [])
+        self._section("Failures", *failure_graphs(watched), *queue_graphs(consumer.on_failure))
+        self._section("Throughput", *throughput_graphs(stream, [watched], fan_out))
         self._section("Throttles", *throttle_graphs(stream, [watched], fan_out))
 
 
-def throughput_graphs(stream: str, consumers: Sequence[Watched]) -> list[cloudwatch.GraphWidget]:
-    return [
+def iterator_age_graph(consumers: Sequence[Watched]) -> cloudwatch.GraphWidget:
+    return _by_consumer("Iterator age (ms)", consumers, Watched.iterator_age)
+
+
+def throughput_graphs(
+    stream: str, consumers: Sequence[Watched], fan_out: Sequence[str]
+) -> list[cloudwatch.GraphWidget]:
+    graphs = [
         graph(
             "Incoming data per minute",
             [stream_metric("IncomingRecords", stream, label="records")],
@@ -147,12 +152,6 @@ def throughput_graphs(stream: str, consumers: Sequence[Watched]) -> list[cloudwa
             "Invocations per minute", consumers, lambda each: each.of_function("Invocations")
         ),
     ]
-
-
-def lag_graphs(
-    stream: str, consumers: Sequence[Watched], fan_out: Sequence[str]
-) -> list[cloudwatch.GraphWidget]:
-    graphs = [_by_consumer("Iterator age (ms)", consumers, Watched.iterator_age)]
     if fan_out:
         lines = [behind_latest(stream, name, label=name) for name in fan_out]
         graphs.append(graph("Fan-out consumer lag (ms)", lines))

@@ -198,19 +198,21 @@ def test_every_line_of_the_dashboard_has_the_dimensions_it_is_published_under(
         assert widget["type"] != "metric" or widget["properties"]["region"] == "here"
 
 
-def test_the_dashboard_sections_start_with_latency(distinct: CloudAssembly) -> None:
-    widgets = _widgets(distinct)
-    headings = [
-        (each["y"], each["properties"]["markdown"]) for each in widgets if each["type"] == "text"
-    ]
-    assert [text for _, text in sorted(headings)] == [
+def test_the_dashboard_shows_latency_lag_and_parked_keys_before_the_alarms(distinct):
+    widgets = sorted(_widgets(distinct), key=lambda each: (each["y"], each["x"]))
+    titles = [each["properties"].get("title") or each["properties"]["markdown"] for each in widgets]
+    assert [each for each in titles if each.startswith("##") or each == "Alarms"] == [
         "## Latency",
+        "## Parking lot",
+        "Alarms",
+        "## Failures",
         "## Throughput",
         "## Throttles",
-        "## Failures",
-        "## Parking lot",
         "## Cost",
     ]
+    above = titles.index("Alarms")
+    assert {"Iterator age (ms)", "Parked keys"} <= set(titles[:above])
+    assert len({each["y"] for each in widgets[:above] if each["type"] == "metric"}) == 2
 
 
 def test_no_section_is_without_a_graph(otherwise: CloudAssembly) -> None:
