@@ -131,9 +131,8 @@ def check_example(tofu: Tofu) -> None:
     tofu.initialize(EXAMPLE)
     stream, alarm = f"-var=stream_arn={arn}", "aws_cloudwatch_metric_alarm"
     _lint(json.dumps(tofu.plan(EXAMPLE, stream, "-var=enhanced_fan_out=true")))
-    log = tofu.run(
-        EXAMPLE, "apply", "-auto-approve", stream, f"-exclude=module.billing.{alarm}.this"
-    )
+    excluded = (f"-exclude=module.billing.{alarm}.{each}" for each in ("this", "table_throttling"))
+    log = tofu.run(EXAMPLE, "apply", "-auto-approve", stream, *excluded)
     print(log.splitlines()[-1], flush=True)
 
     (mapping,) = functions.list_event_source_mappings(EventSourceArn=arn)["EventSourceMappings"]
@@ -146,8 +145,10 @@ def check_example(tofu: Tofu) -> None:
     _lint(json.dumps(plan))
     assert _warnings(plan) == {}
     alarms = [each["change"]["after"] for each in plan["resource_changes"] if each["type"] == alarm]
-    assert all(each["alarm_actions"] and each["dimensions"] for each in alarms)
-    of_mapping = [each["dimensions"] for each in alarms if "EventCount" in each["metric_name"]]
+    assert all(each["alarm_actions"] for each in alarms)
+    plain = [each for each in alarms if not each["metric_query"]]
+    assert all(each["dimensions"] for each in plain)
+    of_mapping = [each["dimensions"] for each in plain if "EventCount" in each["metric_name"]]
     assert of_mapping == [{"EventSourceMappingUUID": mapping["UUID"]}] * 4
 
 

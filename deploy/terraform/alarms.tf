@@ -8,7 +8,10 @@ locals {
 
   has_fan_out_metrics = local.fan_out && !var.stream_in_other_account
 
-  parked_command = "`shardlane parked --function ${var.function.function_name}${local.qualifier} --region ${local.region}`"
+  parked_keys_threshold = min(var.parked_keys_threshold, coalesce(var.max_parked_keys, var.parked_keys_threshold))
+
+  command_options = "--function ${var.function.function_name}${local.qualifier} --region ${local.region}"
+  parked_command  = "`shardlane parked ${local.command_options}`"
 
   # In a pause, `dead` is named `paused` and fires at half of the time after which records are lost.
   # CloudWatch evaluates at most a day of minutes, or a week of hours.
@@ -56,7 +59,7 @@ locals {
     }
     on-failure = {
       source = "mapping", metric = "OnFailureDestinationDeliveredEventCount"
-      reason = "Lambda discarded records at the retry or age limit, and later records with the same keys can overtake them. Redrive them from the on-failure destination before they expire."
+      reason = "Lambda discarded records at the retry or age limit, and later records with the same keys can overtake them. Fix the cause, then run `shardlane redrive --from-sqs ${aws_sqs_queue.on_failure.arn} ${local.command_options}` before they expire."
     }
     throttled = {
       source = "function", metric = "Throttles", minutes = [3, 5]
@@ -78,8 +81,8 @@ locals {
     }
     parked = {
       source    = "processor", metric = "ParkedKeys", statistic = "Maximum", missing = "ignore"
-      threshold = var.parked_keys_threshold, comparison = "GreaterThanOrEqualToThreshold"
-      reason    = "The number of parked keys is ${var.parked_keys_threshold} or more. Run ${local.parked_command} to see the errors, and check for a recent producer or handler release."
+      threshold = local.parked_keys_threshold, comparison = "GreaterThanOrEqualToThreshold"
+      reason    = "The number of parked keys is ${local.parked_keys_threshold} or more. Run ${local.parked_command} to see the errors, and check for a recent producer or handler release."
     }
     parked-age = {
       source    = "processor", metric = "OldestParkedKeyAge", statistic = "Maximum", missing = "ignore"
@@ -141,4 +144,36 @@ resource "aws_cloudwatch_metric_alarm" "this" {
   treat_missing_data  = try(each.value.missing, "notBreaching")
   alarm_actions       = var.alarm_topic_arns
   ok_actions          = var.alarm_topic_arns
+}
+
+# Without FILL, an alarm on these sparse metrics can keep its state after the throttling has ended.
+resource "aws_cloudwatch_metric_alarm" "table_throttling" {
+  alarm_name          = "${var.name}-table-throttling"
+  alarm_description   = "${var.consumer}: DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays all shards. The usual cause is many parked keys on a large stream. Run ${local.parked_command} to see the errors, fix the cause, then redrive."
+  threshold           = 10
+  comparison_operator = "GreaterThanThreshold"
+  datapoints_to_alarm = 5
+  evaluation_periods  = 10
+  treat_missing_data  = "notBreaching"
+  alarm_actions       = var.alarm_topic_arns
+  ok_actions          = var.alarm_topic_arns
+
+  metric_query {
+    id          = "expr_1"
+    expression  = "FILL(reads, 0) + FILL(writes, 0)"
+    return_data = true
+  }
+  dynamic "metric_query" {
+    for_each = { reads = "ReadThrottleEvents", writes = "WriteThrottleEvents" }
+    content {
+      id = metric_query.key
+      metric {
+        namespace   = "AWS/DynamoDB"
+        metric_name = metric_query.value
+        dimensions  = { TableName = aws_dynamodb_table.parking.name }
+        period      = 60
+        stat        = "Sum"
+      }
+    }
+  }
 }

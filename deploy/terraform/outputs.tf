@@ -1,11 +1,11 @@
 output "environment" {
   description = "The environment variables that the function needs."
-  value = {
+  value = merge({
     FAILURE_POLICY     = var.policy
     PARKING_TABLE      = aws_dynamodb_table.parking.name
     PARKING_CONSUMER   = var.consumer
     REDRIVE_BATCH_SIZE = tostring(var.batch_size)
-  }
+  }, var.max_parked_keys == null ? {} : { MAX_PARKED_KEYS = tostring(var.max_parked_keys) })
 }
 
 output "mapping_uuid" {

@@ -74,6 +74,17 @@ variable "policy" {
   }
 }
 
+variable "max_parked_keys" {
+  description = "Limits the number of parked keys. At the limit, a failing record of another key blocks its shard and uses the mapping's retries, as under stop. Default: no limit."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.max_parked_keys == null || can(regex("^[1-9][0-9]*$", tostring(var.max_parked_keys)))
+    error_message = "max_parked_keys must be an integer of at least 1."
+  }
+}
+
 variable "batch_size" {
   description = "The maximum records per batch or redrive."
   type        = number
@@ -173,7 +184,7 @@ variable "parked_after_s" {
 }
 
 variable "parked_keys_threshold" {
-  description = "The number of parked keys at which the parked alarm fires."
+  description = "The number of parked keys at which the parked alarm fires, or max_parked_keys if that is lower."
   type        = number
   default     = 100
 }

@@ -6,7 +6,8 @@ Parameters:
   FunctionName:
     Type: String
     Description: A function with FAILURE_POLICY=park, PARKING_TABLE, PARKING_CONSUMER and
-      REDRIVE_BATCH_SIZE in its environment
+      REDRIVE_BATCH_SIZE in its environment. On a large stream, also set MAX_PARKED_KEYS. At that
+      limit, a failing record blocks its shard and uses the mapping's retries, as under stop.
   FunctionAlias:
     Type: String
     Default: ''
@@ -76,7 +77,8 @@ Parameters:
     Default: 2000
     MinValue: 100
     MaxValue: 10000
-    Description: With fewer than 250, Lambda can discard records in an outage of less than an hour
+    Description: Use at least 250, which last about an hour in the local simulation. AWS does not
+      document the delay between retries, so they can run out sooner.
   StartingPosition:
     Type: String
     Default: TRIM_HORIZON
@@ -90,6 +92,12 @@ Parameters:
     Type: String
     Default: ''
     Description: The SNS topic to notify. If it is empty, the alarms notify nobody.
+  ParkedKeysThreshold:
+    Type: Number
+    Default: 100
+    MinValue: 1
+    Description: The number of parked keys at which the parked alarm fires. It must not exceed the
+      function's MAX_PARKED_KEYS.
   LagWindowMinutes:
     Type: Number
     Default: 5
@@ -155,10 +163,7 @@ Resources:
         Statement:
         - Action: sqs:SendMessage
           Effect: Allow
-          Resource:
-            Fn::GetAtt:
-            - OnFailure
-            - Arn
+          Resource: !GetAtt [OnFailure, Arn]
         - Action:
           - kinesis:DescribeStream
           - kinesis:DescribeStreamSummary
@@ -167,17 +172,15 @@ Resources:
           - kinesis:ListShards
           - kinesis:ListStreams
           Effect: Allow
-          Resource:
-            Ref: StreamArn
-        - Fn::If:
+          Resource: !Ref 'StreamArn'
+        - !If
           - FanOut
           - Action:
             - kinesis:DescribeStreamConsumer
             - kinesis:SubscribeToShard
             Effect: Allow
-            Resource:
-              Ref: StreamConsumerArn
-          - Ref: AWS::NoValue
+            Resource: !Ref 'StreamConsumerArn'
+          - !Ref 'AWS::NoValue'
         - Action:
           - dynamodb:BatchGetItem
           - dynamodb:DeleteItem
@@ -186,44 +189,30 @@ Resources:
           - dynamodb:Query
           - dynamodb:UpdateItem
           Effect: Allow
-          Resource:
-            Fn::If:
-            - CreatesTable
-            - Fn::GetAtt:
-              - LotTable
-              - Arn
-            - Fn::Sub: arn:${AWS::Partition}:dynamodb:${AWS::Region}:${AWS::AccountId}:table/${ParkingTableName}
-        - Fn::If:
+          Resource: !If
+          - CreatesTable
+          - !GetAtt [LotTable, Arn]
+          - !Sub 'arn:${AWS::Partition}:dynamodb:${AWS::Region}:${AWS::AccountId}:table/${ParkingTableName}'
+        - !If
           - HasStreamKey
           - Action: kms:Decrypt
             Effect: Allow
-            Resource:
-              Ref: StreamKeyArn
-          - Ref: AWS::NoValue
+            Resource: !Ref 'StreamKeyArn'
+          - !Ref 'AWS::NoValue'
         Version: '2012-10-17'
-      PolicyName:
-        Fn::If:
-        - CreatesTable
-        - Fn::Sub: ${AWS::StackName}-${AWS::Region}
-        - Fn::Select:
-          - 2
-          - Fn::Split:
-            - /
-            - Ref: AWS::StackId
+      PolicyName: !If
+      - CreatesTable
+      - !Sub '${AWS::StackName}-${AWS::Region}'
+      - !Select [2, !Split [/, !Ref 'AWS::StackId']]
       Roles:
-      - Ref: FunctionRoleName
+      - !Ref 'FunctionRoleName'
   RedriveOnce:
     Type: AWS::Lambda::EventInvokeConfig
     Properties:
-      FunctionName:
-        Ref: FunctionName
+      FunctionName: !Ref 'FunctionName'
       MaximumEventAgeInSeconds: 60
       MaximumRetryAttempts: 0
-      Qualifier:
-        Fn::If:
-        - HasAlias
-        - Ref: FunctionAlias
-        - $LATEST
+      Qualifier: !If [HasAlias, !Ref 'FunctionAlias', $LATEST]
   LotTable:
     Type: AWS::DynamoDB::Table
     Properties:
@@ -265,120 +254,67 @@ Resources:
           Effect: Deny
           Principal:
             AWS: '*'
-          Resource:
-            Fn::GetAtt:
-            - OnFailure
-            - Arn
+          Resource: !GetAtt [OnFailure, Arn]
         Version: '2012-10-17'
       Queues:
-      - Ref: OnFailure
+      - !Ref 'OnFailure'
   Mapping:
     Type: AWS::Lambda::EventSourceMapping
     Properties:
-      BatchSize:
-        Ref: BatchSize
+      BatchSize: !Ref 'BatchSize'
       BisectBatchOnFunctionError: true
       DestinationConfig:
         OnFailure:
-          Destination:
-            Fn::GetAtt:
-            - OnFailure
-            - Arn
-      EventSourceArn:
-        Fn::If:
-        - FanOut
-        - Ref: StreamConsumerArn
-        - Ref: StreamArn
-      FunctionName:
-        Fn::If:
-        - HasAlias
-        - Fn::Sub: ${FunctionName}:${FunctionAlias}
-        - Ref: FunctionName
+          Destination: !GetAtt [OnFailure, Arn]
+      EventSourceArn: !If [FanOut, !Ref 'StreamConsumerArn', !Ref 'StreamArn']
+      FunctionName: !If
+      - HasAlias
+      - !Sub '${FunctionName}:${FunctionAlias}'
+      - !Ref 'FunctionName'
       FunctionResponseTypes:
       - ReportBatchItemFailures
-      MaximumBatchingWindowInSeconds:
-        Ref: MaximumBatchingWindowInSeconds
+      MaximumBatchingWindowInSeconds: !Ref 'MaximumBatchingWindowInSeconds'
       MaximumRecordAgeInSeconds: -1
-      MaximumRetryAttempts:
-        Ref: MaximumRetryAttempts
+      MaximumRetryAttempts: !Ref 'MaximumRetryAttempts'
       MetricsConfig:
         Metrics:
         - EventCount
-      ParallelizationFactor:
-        Ref: ParallelizationFactor
-      StartingPosition:
-        Ref: StartingPosition
-      StartingPositionTimestamp:
-        Fn::If:
-        - AtTimestamp
-        - Ref: StartingPositionTimestamp
-        - Ref: AWS::NoValue
-      Enabled:
-        Fn::If:
-        - IsPaused
-        - 'false'
-        - Ref: MappingEnabled
-      FilterCriteria:
-        Fn::If:
-        - HasFilters
-        - Filters:
-          - Fn::If:
-            - HasFilter1
-            - Pattern:
-                Ref: FilterPattern1
-            - Ref: AWS::NoValue
-          - Fn::If:
-            - HasFilter2
-            - Pattern:
-                Ref: FilterPattern2
-            - Ref: AWS::NoValue
-          - Fn::If:
-            - HasFilter3
-            - Pattern:
-                Ref: FilterPattern3
-            - Ref: AWS::NoValue
-          - Fn::If:
-            - HasFilter4
-            - Pattern:
-                Ref: FilterPattern4
-            - Ref: AWS::NoValue
-          - Fn::If:
-            - HasFilter5
-            - Pattern:
-                Ref: FilterPattern5
-            - Ref: AWS::NoValue
-        - Ref: AWS::NoValue
+      ParallelizationFactor: !Ref 'ParallelizationFactor'
+      StartingPosition: !Ref 'StartingPosition'
+      StartingPositionTimestamp: !If [AtTimestamp, !Ref 'StartingPositionTimestamp', !Ref 'AWS::NoValue']
+      Enabled: !If [IsPaused, 'false', !Ref 'MappingEnabled']
+      FilterCriteria: !If
+      - HasFilters
+      - Filters:
+        - !If [HasFilter1, {Pattern: !Ref 'FilterPattern1'}, !Ref 'AWS::NoValue']
+        - !If [HasFilter2, {Pattern: !Ref 'FilterPattern2'}, !Ref 'AWS::NoValue']
+        - !If [HasFilter3, {Pattern: !Ref 'FilterPattern3'}, !Ref 'AWS::NoValue']
+        - !If [HasFilter4, {Pattern: !Ref 'FilterPattern4'}, !Ref 'AWS::NoValue']
+        - !If [HasFilter5, {Pattern: !Ref 'FilterPattern5'}, !Ref 'AWS::NoValue']
+      - !Ref 'AWS::NoValue'
     DependsOn:
     - Grants
   Redrive:
     Type: AWS::Events::Rule
     Properties:
-      Description:
-        Fn::Sub: Redrives the parked keys of ${Consumer}
+      Description: !Sub 'Redrives the parked keys of ${Consumer}'
       ScheduleExpression: rate(1 minute)
-      State:
-        Fn::If:
-        - IsPaused
-        - DISABLED
-        - ENABLED
+      State: !If [IsPaused, DISABLED, ENABLED]
       Targets:
-      - Arn:
-          Fn::Sub:
-          - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
-          - Target:
-              Fn::If:
-              - HasAlias
-              - Fn::Sub: ${FunctionName}:${FunctionAlias}
-              - Ref: FunctionName
+      - Arn: !Sub
+        - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
+        - Target: !If
+          - HasAlias
+          - !Sub '${FunctionName}:${FunctionAlias}'
+          - !Ref 'FunctionName'
         Id: Target0
         InputTransformer:
           InputPathsMap:
             id: $.id
-          InputTemplate:
-            Fn::If:
-            - FanOut
-            - Fn::Sub: '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamConsumerArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
-            - Fn::Sub: '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
+          InputTemplate: !If
+          - FanOut
+          - !Sub '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamConsumerArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
+          - !Sub '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
         RetryPolicy:
           MaximumEventAgeInSeconds: 60
           MaximumRetryAttempts: 0
@@ -386,35 +322,27 @@ Resources:
     Type: AWS::Lambda::Permission
     Properties:
       Action: lambda:InvokeFunction
-      FunctionName:
-        Fn::Sub:
-        - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
-        - Target:
-            Fn::If:
-            - HasAlias
-            - Fn::Sub: ${FunctionName}:${FunctionAlias}
-            - Ref: FunctionName
+      FunctionName: !Sub
+      - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
       Principal: events.amazonaws.com
-      SourceArn:
-        Fn::GetAtt:
-        - Redrive
-        - Arn
+      SourceArn: !GetAtt [Redrive, Arn]
   Alarmsfailed:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Batches failed, timed out or ended early in 3 of the last 5 minutes.
-          A shard is blocked while Lambda retries its batch, and a record that hangs costs at least
-          two timeouts. If FailedRecords is 0, batches may be too large for the function''s timeout.
-          Run `shardlane stuck --region ${AWS::Region}` to find the cause.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-failed
+      AlarmDescription: !Sub '${Consumer}: Batches failed, timed out or ended early in 3 of the last
+        5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs
+        at least two timeouts. If FailedRecords is 0, batches may be too large for the function''s
+        timeout. Run `shardlane stuck --region ${AWS::Region}` to find the cause.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-failed'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: EventSourceMappingUUID
-        Value:
-          Ref: Mapping
+        Value: !Ref 'Mapping'
       EvaluationPeriods: 5
       MetricName: FailedInvokeEventCount
       Namespace: AWS/Lambda
@@ -422,30 +350,19 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsdropped:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Lambda discarded records without sending them to the on-failure destination.
-          Check the destination''s policy and the function''s role.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-dropped
+      AlarmDescription: !Sub '${Consumer}: Lambda discarded records without sending them to the on-failure
+        destination. Check the destination''s policy and the function''s role.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-dropped'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: EventSourceMappingUUID
-        Value:
-          Ref: Mapping
+        Value: !Ref 'Mapping'
       EvaluationPeriods: 1
       MetricName: DroppedEventCount
       Namespace: AWS/Lambda
@@ -453,31 +370,25 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsonfailure:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Lambda discarded records at the retry or age limit, and later records
-          with the same keys can overtake them. Redrive them from the on-failure destination before
-          they expire.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-on-failure
+      AlarmDescription: !Sub
+      - '${Consumer}: Lambda discarded records at the retry or age limit, and later records with the
+        same keys can overtake them. Fix the cause, then run `shardlane redrive --from-sqs ${OnFailure.Arn}
+        --function ${Target} --region ${AWS::Region}` before they expire.'
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-on-failure'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: EventSourceMappingUUID
-        Value:
-          Ref: Mapping
+        Value: !Ref 'Mapping'
       EvaluationPeriods: 1
       MetricName: OnFailureDestinationDeliveredEventCount
       Namespace: AWS/Lambda
@@ -485,30 +396,19 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsthrottled:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: The function was throttled in 3 of the last 5 minutes. Check its reserved
-          concurrency and the account''s concurrency quota.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-throttled
+      AlarmDescription: !Sub '${Consumer}: The function was throttled in 3 of the last 5 minutes.
+        Check its reserved concurrency and the account''s concurrency quota.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-throttled'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: FunctionName
-        Value:
-          Ref: FunctionName
+        Value: !Ref 'FunctionName'
       EvaluationPeriods: 5
       MetricName: Throttles
       Namespace: AWS/Lambda
@@ -516,30 +416,20 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsdestination:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Lambda could not write to the on-failure destination, so only the function''s
-          log identifies the discarded records. Check the destination and the function''s role.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-destination
+      AlarmDescription: !Sub '${Consumer}: Lambda could not write to the on-failure destination, so
+        only the function''s log identifies the discarded records. Check the destination and the function''s
+        role.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-destination'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: FunctionName
-        Value:
-          Ref: FunctionName
+        Value: !Ref 'FunctionName'
       EvaluationPeriods: 1
       MetricName: DestinationDeliveryFailures
       Namespace: AWS/Lambda
@@ -547,145 +437,94 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsiteratorage:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Processing is more than 60 seconds behind the stream. Records are lost
-          if the delay reaches the retention period.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-iterator-age
+      AlarmDescription: !Sub '${Consumer}: Processing is more than 60 seconds behind the stream. Records
+        are lost if the delay reaches the retention period.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-iterator-age'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: FunctionName
-        Value:
-          Ref: FunctionName
-      EvaluationPeriods:
-        Ref: LagWindowMinutes
+        Value: !Ref 'FunctionName'
+      EvaluationPeriods: !Ref 'LagWindowMinutes'
       MetricName: IteratorAge
       Namespace: AWS/Lambda
       Period: 60
       Statistic: Maximum
       Threshold: 60000
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmslosing:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: Processing is more than 12 hours behind the stream, which is half of
-          the retention period. Increase the retention period now, then find the cause.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-losing
+      AlarmDescription: !Sub '${Consumer}: Processing is more than 12 hours behind the stream, which
+        is half of the retention period. Increase the retention period now, then find the cause.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-losing'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: FunctionName
-        Value:
-          Ref: FunctionName
-      EvaluationPeriods:
-        Ref: LagWindowMinutes
+        Value: !Ref 'FunctionName'
+      EvaluationPeriods: !Ref 'LagWindowMinutes'
       MetricName: IteratorAge
       Namespace: AWS/Lambda
       Period: 60
       Statistic: Maximum
       Threshold: 43200000
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsparked:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub:
-        - '${Consumer}: The number of parked keys is 100 or more. Run `shardlane parked --function
-          ${Target} --region ${AWS::Region}` to see the errors, and check for a recent producer or
-          handler release.'
-        - Target:
-            Fn::If:
-            - HasAlias
-            - Fn::Sub: ${FunctionName}:${FunctionAlias}
-            - Ref: FunctionName
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-parked
+      AlarmDescription: !Sub
+      - '${Consumer}: The number of parked keys is ${ParkedKeysThreshold} or more. Run `shardlane
+        parked --function ${Target} --region ${AWS::Region}` to see the errors, and check for a recent
+        producer or handler release.'
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-parked'
       ComparisonOperator: GreaterThanOrEqualToThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: consumer
-        Value:
-          Ref: Consumer
+        Value: !Ref 'Consumer'
       - Name: function
-        Value:
-          Ref: FunctionName
+        Value: !Ref 'FunctionName'
       EvaluationPeriods: 1
       MetricName: ParkedKeys
       Namespace: Shardlane
       Period: 60
       Statistic: Maximum
-      Threshold: 100
+      Threshold: !Ref 'ParkedKeysThreshold'
       TreatMissingData: ignore
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsparkedage:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub:
-        - '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked --function
-          ${Target} --region ${AWS::Region}` to see the error, fix the handler or the record, then
-          redrive.'
-        - Target:
-            Fn::If:
-            - HasAlias
-            - Fn::Sub: ${FunctionName}:${FunctionAlias}
-            - Ref: FunctionName
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-parked-age
+      AlarmDescription: !Sub
+      - '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked --function
+        ${Target} --region ${AWS::Region}` to see the error, fix the handler or the record, then redrive.'
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-parked-age'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: consumer
-        Value:
-          Ref: Consumer
+        Value: !Ref 'Consumer'
       - Name: function
-        Value:
-          Ref: FunctionName
+        Value: !Ref 'FunctionName'
       EvaluationPeriods: 1
       MetricName: OldestParkedKeyAge
       Namespace: Shardlane
@@ -693,40 +532,27 @@ Resources:
       Statistic: Maximum
       Threshold: 3600
       TreatMissingData: ignore
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsresting:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub:
-        - '${Consumer}: A parked key has been failing for 24 hours and is now retried only once a
-          day. Run `shardlane parked --function ${Target} --region ${AWS::Region}` to see the error,
-          fix the handler or the record, then redrive.'
-        - Target:
-            Fn::If:
-            - HasAlias
-            - Fn::Sub: ${FunctionName}:${FunctionAlias}
-            - Ref: FunctionName
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-resting
+      AlarmDescription: !Sub
+      - '${Consumer}: A parked key has been failing for 24 hours and is now retried only once a day.
+        Run `shardlane parked --function ${Target} --region ${AWS::Region}` to see the error, fix
+        the handler or the record, then redrive.'
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-resting'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
       - Name: consumer
-        Value:
-          Ref: Consumer
+        Value: !Ref 'Consumer'
       - Name: function
-        Value:
-          Ref: FunctionName
+        Value: !Ref 'FunctionName'
       EvaluationPeriods: 1
       MetricName: RestingKeys
       Namespace: Shardlane
@@ -734,30 +560,64 @@ Resources:
       Statistic: Maximum
       Threshold: 0
       TreatMissingData: ignore
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+  Alarmstablethrottling:
+    Type: AWS::CloudWatch::Alarm
+    Properties:
+      AlarmDescription: !Sub
+      - '${Consumer}: DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays
+        all shards. The usual cause is many parked keys on a large stream. Run `shardlane parked --function
+        ${Target} --region ${AWS::Region}` to see the errors, fix the cause, then redrive.'
+      - Target: !If
+        - HasAlias
+        - !Sub '${FunctionName}:${FunctionAlias}'
+        - !Ref 'FunctionName'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-table-throttling'
+      ComparisonOperator: GreaterThanThreshold
+      DatapointsToAlarm: 5
+      EvaluationPeriods: 10
+      Metrics:
+      - Expression: FILL(reads, 0) + FILL(writes, 0)
+        Id: expr_1
+        ReturnData: true
+      - Id: reads
+        MetricStat:
+          Metric:
+            Dimensions:
+            - Name: TableName
+              Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']
+            MetricName: ReadThrottleEvents
+            Namespace: AWS/DynamoDB
+          Period: 60
+          Stat: Sum
+        ReturnData: false
+      - Id: writes
+        MetricStat:
+          Metric:
+            Dimensions:
+            - Name: TableName
+              Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']
+            MetricName: WriteThrottleEvents
+            Namespace: AWS/DynamoDB
+          Period: 60
+          Stat: Sum
+        ReturnData: false
+      Threshold: 10
+      TreatMissingData: notBreaching
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsschedule:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: EventBridge cannot invoke the function, so parked keys are not redriven.
-          Check that the function''s resource policy still allows the redrive rule.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-schedule
+      AlarmDescription: !Sub '${Consumer}: EventBridge cannot invoke the function, so parked keys
+        are not redriven. Check that the function''s resource policy still allows the redrive rule.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-schedule'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: RuleName
-        Value:
-          Ref: Redrive
+        Value: !Ref 'Redrive'
       EvaluationPeriods: 5
       MetricName: FailedInvocations
       Namespace: AWS/Events
@@ -765,146 +625,74 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsdead:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::If:
-        - IsPaused
-        - Fn::Sub: '${Consumer}: The consumer is paused and has not read the stream for ${PauseAlarmHours}
-            hours. Records expire after the stream''s retention period. Resume it, or raise that limit
-            now.'
-        - Fn::If:
-          - HasFanOutMetrics
-          - Fn::Sub: '${Consumer}: The event source mapping has not subscribed to a shard for 10 minutes.
-              Check that it exists, is enabled and has permission to read the stream.'
-          - Fn::Sub: '${Consumer}: The event source mapping has not polled the stream for 5 minutes.
-              Check that it exists, is enabled and has permission to read the stream.'
-      AlarmName:
-        Fn::Sub:
-        - ${AWS::StackName}-${Consumer}-${DeadOrPaused}
-        - DeadOrPaused:
-            Fn::If:
-            - IsPaused
-            - paused
-            - dead
+      AlarmDescription: !If
+      - IsPaused
+      - !Sub '${Consumer}: The consumer is paused and has not read the stream for ${PauseAlarmHours}
+        hours. Records expire after the stream''s retention period. Resume it, or raise that limit
+        now.'
+      - !If
+        - HasFanOutMetrics
+        - !Sub '${Consumer}: The event source mapping has not subscribed to a shard for 10 minutes.
+          Check that it exists, is enabled and has permission to read the stream.'
+        - !Sub '${Consumer}: The event source mapping has not polled the stream for 5 minutes. Check
+          that it exists, is enabled and has permission to read the stream.'
+      AlarmName: !Sub
+      - ${AWS::StackName}-${Consumer}-${DeadOrPaused}
+      - DeadOrPaused: !If [IsPaused, paused, dead]
       ComparisonOperator: LessThanThreshold
-      DatapointsToAlarm:
-        Fn::If:
-        - IsPaused
-        - Fn::If:
-          - HasHourlyPauseAlarm
-          - Ref: PauseAlarmHours
-          - 720
-        - Fn::If:
-          - HasFanOutMetrics
-          - 10
-          - 5
-      Dimensions:
-        Fn::If:
-        - HasFanOutMetrics
-        - - Name: ConsumerName
-            Value:
-              Fn::Select:
-              - 0
-              - Fn::Split:
-                - ':'
-                - Fn::Select:
-                  - 3
-                  - Fn::Split:
-                    - /
-                    - Fn::Sub: ${StreamConsumerArn}///
-          - Name: StreamName
-            Value:
-              Fn::Select:
-              - 1
-              - Fn::Split:
-                - /
-                - Ref: StreamArn
-        - - Name: EventSourceMappingUUID
-            Value:
-              Ref: Mapping
-      EvaluationPeriods:
-        Fn::If:
-        - IsPaused
-        - Fn::If:
-          - HasHourlyPauseAlarm
-          - Ref: PauseAlarmHours
-          - 720
-        - Fn::If:
-          - HasFanOutMetrics
-          - 10
-          - 5
-      MetricName:
-        Fn::If:
-        - HasFanOutMetrics
-        - SubscribeToShard.Success
-        - PolledEventCount
-      Namespace:
-        Fn::If:
-        - HasFanOutMetrics
-        - AWS/Kinesis
-        - AWS/Lambda
-      Period:
-        Fn::If:
-        - HasHourlyPauseAlarm
-        - 3600
-        - 60
+      DatapointsToAlarm: !If
+      - IsPaused
+      - !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720]
+      - !If [HasFanOutMetrics, 10, 5]
+      Dimensions: !If
+      - HasFanOutMetrics
+      - - Name: ConsumerName
+          Value: !Select
+          - 0
+          - !Split
+            - ':'
+            - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
+        - Name: StreamName
+          Value: !Select [1, !Split [/, !Ref 'StreamArn']]
+      - - Name: EventSourceMappingUUID
+          Value: !Ref 'Mapping'
+      EvaluationPeriods: !If
+      - IsPaused
+      - !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720]
+      - !If [HasFanOutMetrics, 10, 5]
+      MetricName: !If [HasFanOutMetrics, SubscribeToShard.Success, PolledEventCount]
+      Namespace: !If [HasFanOutMetrics, AWS/Kinesis, AWS/Lambda]
+      Period: !If [HasHourlyPauseAlarm, 3600, 60]
       Statistic: SampleCount
       Threshold: 1
       TreatMissingData: breaching
       WarmUpConfiguration:
         WarmUpPeriodDurationInMinutes: 15
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
     Condition: HasReadMetrics
   Alarmsbehind:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: The enhanced fan-out consumer is more than 12 hours behind, which is
-          half of the retention period. Increase the retention period now.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-behind
+      AlarmDescription: !Sub '${Consumer}: The enhanced fan-out consumer is more than 12 hours behind,
+        which is half of the retention period. Increase the retention period now.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-behind'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: ConsumerName
-        Value:
-          Fn::Select:
-          - 0
-          - Fn::Split:
-            - ':'
-            - Fn::Select:
-              - 3
-              - Fn::Split:
-                - /
-                - Fn::Sub: ${StreamConsumerArn}///
+        Value: !Select
+        - 0
+        - !Split
+          - ':'
+          - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
       - Name: StreamName
-        Value:
-          Fn::Select:
-          - 1
-          - Fn::Split:
-            - /
-            - Ref: StreamArn
+        Value: !Select [1, !Split [/, !Ref 'StreamArn']]
       EvaluationPeriods: 5
       MetricName: SubscribeToShardEvent.MillisBehindLatest
       Namespace: AWS/Kinesis
@@ -912,46 +700,26 @@ Resources:
       Statistic: Maximum
       Threshold: 43200000
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
     Condition: HasFanOutMetrics
   Alarmssubscribe:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription:
-        Fn::Sub: '${Consumer}: SubscribeToShard calls were rejected in 3 of the last 5 minutes. Check
-          whether another application uses the same enhanced fan-out consumer.'
-      AlarmName:
-        Fn::Sub: ${AWS::StackName}-${Consumer}-subscribe
+      AlarmDescription: !Sub '${Consumer}: SubscribeToShard calls were rejected in 3 of the last 5
+        minutes. Check whether another application uses the same enhanced fan-out consumer.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-subscribe'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: ConsumerName
-        Value:
-          Fn::Select:
-          - 0
-          - Fn::Split:
-            - ':'
-            - Fn::Select:
-              - 3
-              - Fn::Split:
-                - /
-                - Fn::Sub: ${StreamConsumerArn}///
+        Value: !Select
+        - 0
+        - !Split
+          - ':'
+          - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
       - Name: StreamName
-        Value:
-          Fn::Select:
-          - 1
-          - Fn::Split:
-            - /
-            - Ref: StreamArn
+        Value: !Select [1, !Split [/, !Ref 'StreamArn']]
       EvaluationPeriods: 5
       MetricName: SubscribeToShard.RateExceeded
       Namespace: AWS/Kinesis
@@ -959,117 +727,84 @@ Resources:
       Statistic: Sum
       Threshold: 0
       TreatMissingData: notBreaching
-      AlarmActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
-      OKActions:
-        Fn::If:
-        - HasTopic
-        - - Ref: AlarmTopicArn
-        - Ref: AWS::NoValue
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
     Condition: HasFanOutMetrics
   Dashboard:
     Type: AWS::CloudWatch::Dashboard
     Properties:
-      DashboardBody:
-        Fn::If:
-        - FanOut
-        - Fn::Sub:
-          - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
-            Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
-            to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
-            age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
-            duration (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":7,"properties":{"markdown":"##
-            Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
-            keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
-            of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
-            failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-behind","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
-            Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
-            failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
-            failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
-            failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
-            to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
-            errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
-            queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
-            message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
-            Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
-            data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
-            (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
-            read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
-            per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":0,"y":33,"properties":{"view":"timeSeries","title":"Fan-out
-            consumer lag (ms)","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShardEvent.MillisBehindLatest","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":39,"properties":{"markdown":"##
-            Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":40,"properties":{"view":"timeSeries","title":"Stream
-            throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-            reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-            writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
-            reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":40,"properties":{"view":"timeSeries","title":"Lambda
-            throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":40,"properties":{"view":"timeSeries","title":"SubscribeToShard
-            calls per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShard.Success","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
-            successful","period":60,"stat":"Sum"}],["AWS/Kinesis","SubscribeToShard.RateExceeded","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
-            rejected","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-          - DeadOrPaused:
-              Fn::If:
-              - IsPaused
-              - paused
-              - dead
-            StreamName:
-              Fn::Select:
-              - 1
-              - Fn::Split:
-                - /
-                - Ref: StreamArn
-            StreamConsumerName:
-              Fn::Select:
-              - 0
-              - Fn::Split:
-                - ':'
-                - Fn::Select:
-                  - 3
-                  - Fn::Split:
-                    - /
-                    - Fn::Sub: ${StreamConsumerArn}///
-        - Fn::Sub:
-          - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
-            Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
-            to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
-            age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
-            duration (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":7,"properties":{"markdown":"##
-            Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
-            keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
-            of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
-            failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
-            Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
-            failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
-            failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
-            failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
-            to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
-            errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
-            queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
-            message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
-            Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
-            data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
-            (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
-            read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
-            per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":33,"properties":{"markdown":"##
-            Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":34,"properties":{"view":"timeSeries","title":"Stream
-            throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-            reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-            writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
-            reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":34,"properties":{"view":"timeSeries","title":"Lambda
-            throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-          - DeadOrPaused:
-              Fn::If:
-              - IsPaused
-              - paused
-              - dead
-            StreamName:
-              Fn::Select:
-              - 1
-              - Fn::Split:
-                - /
-                - Ref: StreamArn
-      DashboardName:
-        Fn::Sub: ${AWS::StackName}-${AWS::Region}
+      DashboardBody: !If
+      - FanOut
+      - !Sub
+        - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
+          Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
+          to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
+          age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
+          duration (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":7,"properties":{"markdown":"##
+          Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
+          keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
+          of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
+          failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-table-throttling","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-behind","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
+          Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
+          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
+          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
+          failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
+          to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
+          errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
+          queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
+          message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
+          Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
+          data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
+          (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
+          read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
+          per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":0,"y":33,"properties":{"view":"timeSeries","title":"Fan-out
+          consumer lag (ms)","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShardEvent.MillisBehindLatest","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":39,"properties":{"markdown":"##
+          Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":40,"properties":{"view":"timeSeries","title":"Stream
+          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+          reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+          writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
+          reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":40,"properties":{"view":"timeSeries","title":"Lambda
+          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":40,"properties":{"view":"timeSeries","title":"SubscribeToShard
+          calls per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShard.Success","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
+          successful","period":60,"stat":"Sum"}],["AWS/Kinesis","SubscribeToShard.RateExceeded","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
+          rejected","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
+        - DeadOrPaused: !If [IsPaused, paused, dead]
+          StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
+          StreamConsumerName: !Select
+          - 0
+          - !Split
+            - ':'
+            - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
+      - !Sub
+        - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
+          Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
+          to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
+          age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
+          duration (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":7,"properties":{"markdown":"##
+          Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
+          keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
+          of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
+          failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-table-throttling","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
+          Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
+          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
+          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
+          failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
+          to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
+          errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
+          queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
+          message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
+          Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
+          data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
+          (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
+          read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
+          per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":33,"properties":{"markdown":"##
+          Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":34,"properties":{"view":"timeSeries","title":"Stream
+          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+          reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+          writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
+          reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":34,"properties":{"view":"timeSeries","title":"Lambda
+          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
+        - DeadOrPaused: !If [IsPaused, paused, dead]
+          StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
+      DashboardName: !Sub '${AWS::StackName}-${AWS::Region}'
     Condition: HasDashboard

@@ -26,6 +26,18 @@ Parameters:
     Default: 100
     MinValue: 1
     MaxValue: 10000
+  MaxParkedKeys:
+    Type: String
+    Default: ''
+    AllowedPattern: '([1-9][0-9]*)?'
+    ConstraintDescription: must be empty or an integer of at least 1
+    Description: Limits the number of parked keys. At the limit, a failing record of another key
+      blocks its shard and uses the mapping's retries, as under stop.
+  ParkedKeysThreshold:
+    Type: Number
+    Default: 100
+    MinValue: 1
+    Description: The number of parked keys at which an alarm fires. Do not exceed MaxParkedKeys.
   StartingPosition:
     Type: String
     Default: TRIM_HORIZON
@@ -71,6 +83,7 @@ Resources:
           PARKING_TABLE: !Ref ParkingTable
           PARKING_CONSUMER: billing
           REDRIVE_BATCH_SIZE: !Ref BatchSize
+          MAX_PARKED_KEYS: !Ref MaxParkedKeys
           LATENCY_METRIC: 'true'
 
   Logs:
@@ -131,6 +144,7 @@ Resources:
         FilterPattern1: !Ref FilterPattern
         Paused: !Ref Paused
         AlarmTopicArn: !Ref AlarmTopic
+        ParkedKeysThreshold: !Ref ParkedKeysThreshold
         CreateDashboard: 'true'
 
 Outputs:

@@ -17,7 +17,14 @@ from constructs import Construct, IValidation
 from .alarm_topic import AlarmTopic as AlarmTopic
 from .alarm_topic import grant_key_to_alarms
 from .compat import accepts_topic
-from .metrics import Watched, behind_latest, schedule_metric, stream_metric, worker_metric
+from .metrics import (
+    Watched,
+    behind_latest,
+    schedule_metric,
+    stream_metric,
+    table_throttles,
+    worker_metric,
+)
 from .pause import MAX_WINDOW_MIN, Pause, in_words
 from .validation import require_integer
 
@@ -28,6 +35,8 @@ LONGEST_SUBSCRIPTION_MIN = 5
 LAG_WINDOW_MIN = 5
 WARM_UP_MIN = 15
 """A new mapping or worker has published nothing yet, which must not count as silence."""
+MAX_THROTTLES_PER_MIN = 10
+"""The SDK's retries absorb a few throttled requests."""
 STUCK_AFTER_S = 300
 """A worker's checkpoint is written at most once a second while records are settled."""
 
@@ -40,7 +49,8 @@ class AlarmProps:
         late_after_s: The iterator age above which the `iterator-age` alarm fires.
         retention_hours: The stream's retention period. The `losing` alarm fires at half of it.
         parked_after_s: How long a key can be parked before the `parked-age` alarm fires.
-        parked_keys_threshold: The number of parked keys at which the `parked` alarm fires.
+        parked_keys_threshold: The number of parked keys at which the `parked` alarm fires. If the
+            consumer's `max_parked_keys` is lower, the alarm fires at that number.
         silent_after_min: The minutes without polling after which the `dead` alarm fires.
         topic: The topic to notify when an alarm fires or recovers. Synthesis warns about alarms
             that have no action.
@@ -154,7 +164,7 @@ class AlarmGroup(Construct):
     def add(
         self,
         what: str,
-        metric: cloudwatch.Metric,
+        metric: cloudwatch.IMetric,
         reason: str,
         *,
         above: float = 0,
@@ -239,8 +249,14 @@ class AlarmGroup(Construct):
             minutes=(3, window),
         )
 
-    def _parking(self, maximum_of: Callable[[str], cloudwatch.Metric], lot_options: str) -> None:
+    def _parking(
+        self,
+        maximum_of: Callable[[str], cloudwatch.Metric],
+        lot_options: str,
+        max_parked_keys: int | None = None,
+    ) -> None:
         keys, age_s = self._props.parked_keys_threshold, self._props.parked_after_s
+        keys = min(keys, max_parked_keys or keys)
         command = _command(f"parked {lot_options}")
         self.add(
             "parked",
@@ -305,6 +321,7 @@ class ConsumerAlarms(AlarmGroup):
     ) -> None:
         super().__init__(scope, construct_id, name or watched.consumer, props)
         self._watched = watched
+        self._function_option = f"--function {watched.function_name.removesuffix(':$LATEST')}"
         self._mapping_failures()
         if not mapping_only:
             self._function_failures()
@@ -312,8 +329,11 @@ class ConsumerAlarms(AlarmGroup):
             if watched.parks:
                 self._parking(
                     lambda metric: watched.of_processor(metric, statistic="Maximum"),
-                    f"--function {watched.function_name.removesuffix(':$LATEST')}",
+                    self._function_option,
+                    watched.max_parked_keys,
                 )
+            if watched.parking_table is not None:
+                self._table(watched.parking_table)
         if watched.schedule_name is not None:
             self._schedule(watched.schedule_name, watched.redrive_every_min)
         if watched.pause is not None:
@@ -343,9 +363,16 @@ class ConsumerAlarms(AlarmGroup):
             "on-failure",
             self._watched.of_mapping("OnFailureDestinationDeliveredEventCount"),
             "Lambda discarded records at the retry or age limit, and later records with the same "
-            "keys can overtake them. Redrive them from the on-failure destination before they "
-            "expire.",
+            f"keys can overtake them. Fix the cause, then run {self._resend_command()} before "
+            "they expire.",
         )
+
+    def _resend_command(self) -> str:
+        bucket = self._watched.on_failure_bucket
+        source = f"--from-sqs {self._watched.on_failure_queue_arn or 'QUEUE'}"
+        if bucket is not None:
+            source = f"--from-s3 s3://{bucket}/aws/lambda/ --journal redrive.journal"
+        return _command(f"redrive {source} {self._function_option}")
 
     def _function_failures(self) -> None:
         self.add(
@@ -360,6 +387,18 @@ class ConsumerAlarms(AlarmGroup):
             self._watched.of_function("DestinationDeliveryFailures"),
             "Lambda could not write to the on-failure destination, so only the function's log "
             "identifies the discarded records. Check the destination and the function's role.",
+        )
+
+    def _table(self, name: str) -> None:
+        self.add(
+            "table-throttling",
+            table_throttles(name),
+            "DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays all "
+            "shards. The usual cause is many parked keys on a large stream. Run "
+            f"{_command(f'parked {self._function_option}')} to see the errors, fix the cause, "
+            "then redrive.",
+            above=MAX_THROTTLES_PER_MIN,
+            minutes=(5, 10),
         )
 
     def _schedule(self, rule: str, every_min: int) -> None:

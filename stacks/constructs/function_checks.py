@@ -9,7 +9,13 @@ from typing import Any
 from aws_cdk import Stack, Token
 from aws_cdk import aws_lambda as lambda_
 
-from .mapping_props import ENDLESS_AGE_S, MIN_RECOMMENDED_PARK_RETRIES, MappingProps, Policy
+from .mapping_props import (
+    ENDLESS_AGE_S,
+    MIN_RECOMMENDED_PARK_RETRIES,
+    RETRY_ADVICE,
+    MappingProps,
+    Policy,
+)
 from .stream_source import StreamSource
 
 TIMEOUTS_PER_HANG = 2
@@ -65,8 +71,8 @@ def _limit_warnings(function: lambda_.IFunction, props: MappingProps) -> Iterato
     elif props.policy is Policy.PARK and props.retries < MIN_RECOMMENDED_PARK_RETRIES:
         yield (
             "shardlane:few-retries",
-            f"retry_attempts is {props.retries}, so Lambda can discard records in an "
-            f"outage of less than an hour. Use at least {MIN_RECOMMENDED_PARK_RETRIES}.",
+            f"retry_attempts is {props.retries}, so Lambda can discard records in a short "
+            f"outage. {RETRY_ADVICE}",
         )
     hang_s = TIMEOUTS_PER_HANG * (timeout_s_of(function) or 0)
     if props.age_s != ENDLESS_AGE_S and props.age_s <= hang_s:

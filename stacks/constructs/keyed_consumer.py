@@ -57,6 +57,10 @@ class KeyedConsumer(Construct):
             are kept, and synthesis states how long the pause can last. Deploy `False` to resume.
             If you omit it, deployments leave the mapping's state as it is, so pass `False` from
             the start if reverting a pause should resume the mapping.
+        max_parked_keys: Limits the number of parked keys, which keeps a large stream fast. At the
+            limit, a failing record of another key blocks its shard and uses the mapping's retries,
+            as under `stop`. If a function's consumers have different limits, the lowest applies.
+            Default: no limit.
 
     Attributes:
         mapping (lambda_.EventSourceMapping): The event source mapping.
@@ -95,15 +99,14 @@ class KeyedConsumer(Construct):
         latency_metric: bool = False,
         redrive_every_min: int = 1,
         paused: bool | None = None,
+        max_parked_keys: int | None = None,
     ) -> None:
-        if not isinstance(paused, bool | None):
-            raise ValueError(f"paused must be True, False or None, got {paused!r}")
-        require_integer("redrive_every_min", redrive_every_min, 1, MAX_INTERVAL_MIN)
+        _check_arguments(redrive_every_min, paused, max_parked_keys)
         super().__init__(scope, construct_id)
         self.props = mapping or MappingProps()
         self.source = StreamSource.of(source)
         check_target(Stack.of(self), function)
-        self.latency_metric = latency_metric
+        self.latency_metric, self._max_parked_keys = latency_metric, max_parked_keys
         self.part = consumer if isinstance(consumer, LotPart) else _own_lot(self, consumer)
         self.on_failure = on_failure or OnFailureQueue(self, "OnFailure")
         self.mapping = (
@@ -127,13 +130,7 @@ class KeyedConsumer(Construct):
         self._shared = SharedFunction.of(function)
         self.name = self.part.consumer
         self.alarms = self._create_alarms(alarms) if alarms else None
-        is_own = isinstance(function, lambda_.Function)
-        self._shared.add(
-            Member(self, self.part, self.props, alarms, is_own, schedule, bool(paused))
-        )
-        if isinstance(function, lambda_.Function):
-            for name, value in self.environment.items():
-                function.add_environment(name, value)
+        self._join(function, alarms, schedule, paused=bool(paused))
         for warning_id, text in (
             *warnings_about(function, self.props, self.source),
             *filter_warnings(_patterns_of(resource)),
@@ -149,6 +146,8 @@ class KeyedConsumer(Construct):
             **self.part.environment,
             "REDRIVE_BATCH_SIZE": str(self._shared.redrive_batch_size),
         }
+        if (limit := self._shared.max_parked_keys) is not None:
+            variables["MAX_PARKED_KEYS"] = str(limit)
         return variables | ({"LATENCY_METRIC": "true"} if self.latency_metric else {})
 
     @property
@@ -196,6 +195,23 @@ class KeyedConsumer(Construct):
         ):
             grant.apply_before(self.mapping)
 
+    def _join(
+        self,
+        function: lambda_.IFunction,
+        alarms: AlarmProps | None,
+        schedule: RedriveSchedule,
+        *,
+        paused: bool,
+    ) -> None:
+        """Adds this consumer to those of the function, which together decide its variables."""
+        is_own, limit = isinstance(function, lambda_.Function), self._max_parked_keys
+        self._shared.add(
+            Member(self, self.part, self.props, alarms, is_own, schedule, paused, limit)
+        )
+        if isinstance(function, lambda_.Function):
+            for name, value in self.environment.items():
+                function.add_environment(name, value)
+
     def _metrics(
         self,
         function: lambda_.IFunction,
@@ -218,6 +234,10 @@ class KeyedConsumer(Construct):
             schedule_name=schedule.rule_name,
             redrive_every_min=every_min,
             pause=pause if paused else None,
+            parking_table=self.part.lot.table.table_name,
+            max_parked_keys=self._max_parked_keys,
+            on_failure_queue_arn=getattr(self.on_failure, "queue_arn", None),
+            on_failure_bucket=getattr(self.on_failure, "bucket_name", None),
         )
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
@@ -228,6 +248,14 @@ class KeyedConsumer(Construct):
         return ConsumerAlarms(
             self, "Alarms", self.watched, props, name=self.name, mapping_only=props in earlier
         )
+
+
+def _check_arguments(every_min: int, paused: bool | None, max_parked_keys: int | None) -> None:
+    if not isinstance(paused, bool | None):
+        raise ValueError(f"paused must be True, False or None, got {paused!r}")
+    require_integer("redrive_every_min", every_min, 1, MAX_INTERVAL_MIN)
+    if max_parked_keys is not None:
+        require_integer("max_parked_keys", max_parked_keys, 1)
 
 
 def _set_state(resource: lambda_.CfnEventSourceMapping, paused: bool | None) -> None:

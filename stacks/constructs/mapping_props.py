@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from enum import StrEnum
+from enum import Enum, StrEnum
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
@@ -14,11 +14,15 @@ from .validation import Validated
 
 ENDLESS_AGE_S = -1
 PARK_RETRIES = 2_000
-"""Consecutive retries without progress. A six-hour outage uses about 1,350."""
+"""Consecutive retries without progress. A simulated six-hour outage uses about 1,350."""
 MIN_RECOMMENDED_PARK_RETRIES = 250
-"""Enough for a one-hour outage."""
+"""Enough for a simulated one-hour outage."""
+RETRY_ADVICE = (
+    f"Use at least {MIN_RECOMMENDED_PARK_RETRIES}, which last about an hour in the local "
+    "simulation. AWS does not document the delay between retries, so they can run out sooner."
+)
 MIN_PARK_RETRIES = 100
-"""With fewer, an outage of about 25 minutes discards records."""
+"""With fewer, a simulated outage of about 25 minutes discards records."""
 BOUNDED_RETRIES = 10
 """Enough for a shard to advance after timeouts."""
 BOUNDED_AGE_S = 3_600
@@ -47,6 +51,11 @@ class MappingSettings(Validated):
     max_record_age_s: Annotated[int | None, Field(ge=-1, le=604_800)] = None
     bisect_on_error: bool = True
     filters: Sequence[str | Mapping[str, Any]] | None = None
+
+    @field_validator("starting_position", mode="before")
+    @classmethod
+    def _accept_cdk_enum(cls, position: object) -> object:
+        return position.name if isinstance(position, Enum) else position
 
     @field_validator("filters", mode="before")
     @classmethod
@@ -79,8 +88,8 @@ class MappingProps(MappingSettings):
         batch_size (int): The maximum records per batch or redrive, 1 to 10,000. Default: 100.
         batching_window_s (int): How long Lambda waits to fill a batch, 0 to 300. Default: 0.
         parallelization_factor (int): Concurrent batches per shard, 1 to 10. Default: 1.
-        starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`.
-            CloudFormation cannot change it on an existing mapping.
+        starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`, as text or
+            as the CDK's `StartingPosition`. CloudFormation cannot change it on an existing mapping.
         starting_timestamp_s (int): The start time for `AT_TIMESTAMP`, in Unix seconds.
         retry_attempts (int): Up to 10,000. Default: 2,000 with `PARK`, otherwise 10. The CDK
             guide gives the lower limits of each policy.
@@ -115,7 +124,7 @@ class MappingProps(MappingSettings):
             raise ValueError(
                 f"retry_attempts must be an integer from {MIN_PARK_RETRIES} to 10000 with policy "
                 f"park, got {self.retries}. With fewer, a short outage makes Lambda discard "
-                f"records. Use at least {MIN_RECOMMENDED_PARK_RETRIES}, which last for an hour."
+                f"records. {RETRY_ADVICE}"
             )
         if not parks and self.age_s < 60:
             raise ValueError(

@@ -68,6 +68,25 @@ def schedule_metric(name: str, rule_name: str) -> cloudwatch.Metric:
     return metric("AWS/Events", name, {"RuleName": rule_name})
 
 
+def table_throttles(table_name: str) -> cloudwatch.MathExpression:
+    """Returns the number of throttled reads and writes of a DynamoDB table.
+
+    ``ThrottledRequests`` is not used, because it has a value for each operation and omits a
+    ``BatchGetItem`` call that is only partly throttled. The event metrics have no value in a minute
+    without throttling. An alarm on a DynamoDB metric can keep its state while data is missing,
+    whatever its own setting (CloudWatch API Reference, "PutMetricAlarm"), so the gaps are filled.
+    """
+    dimensions = {"TableName": table_name}
+    return cloudwatch.MathExpression(
+        expression="FILL(reads, 0) + FILL(writes, 0)",
+        using_metrics={
+            "reads": metric("AWS/DynamoDB", "ReadThrottleEvents", dimensions),
+            "writes": metric("AWS/DynamoDB", "WriteThrottleEvents", dimensions),
+        },
+        period=PERIOD,
+    )
+
+
 def worker_metric(
     name: str, stream_name: str, application: str, *, label: str | None = None, statistic: str
 ) -> cloudwatch.Metric:
@@ -92,6 +111,10 @@ class Watched:
         schedule_name: The name of the EventBridge rule that starts redrives.
         redrive_every_min: The minutes between that rule's runs.
         pause: The limits of the pause, while the consumer is paused.
+        parking_table: The name of the parking table, for the alarm on its throttled requests.
+        max_parked_keys: The limit on parked keys, at which the `parked` alarm fires at the latest.
+        on_failure_queue_arn: The ARN of the on-failure destination, if that is a queue.
+        on_failure_bucket: The name of the on-failure destination, if that is a bucket.
 
     Example:
         ```python
@@ -111,6 +134,10 @@ class Watched:
     schedule_name: str | None = None
     redrive_every_min: int = 1
     pause: Pause | None = None
+    parking_table: str | None = None
+    max_parked_keys: int | None = None
+    on_failure_queue_arn: str | None = None
+    on_failure_bucket: str | None = None
 
     @property
     def _unqualified_name(self) -> str:

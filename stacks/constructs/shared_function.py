@@ -30,6 +30,7 @@ class Member:
     """False for an alias, a version or an imported function, whose variables the app sets."""
     schedule: RedriveSchedule
     paused: bool
+    max_parked_keys: int | None
 
 
 class SharedFunction(Construct):
@@ -59,6 +60,12 @@ class SharedFunction(Construct):
     def redrive_batch_size(self) -> int:
         """A redrive can deliver records of any of the streams, so the smallest size applies."""
         return min(each.props.batch_size for each in self.members)
+
+    @property
+    def max_parked_keys(self) -> int | None:
+        """The function has one lot, so the lowest limit applies."""
+        limits = (each.max_parked_keys for each in self.members)
+        return min((each for each in limits if each is not None), default=None)
 
     def alarms_named_like(
         self, stack: Stack, part: LotPart, alarms: AlarmProps

@@ -55,6 +55,13 @@ class Resource(NamedTuple):
         return properties
 
 
+def metrics_of(alarm):
+    """The metric of an alarm, or each metric of its expression."""
+    queries = alarm.properties.get("Metrics", ())
+    metrics = [each["MetricStat"]["Metric"] for each in queries if "MetricStat" in each]
+    return metrics or [alarm.properties]
+
+
 @dataclass(frozen=True)
 class CloudAssembly:
     folder: Path

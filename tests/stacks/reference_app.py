@@ -59,7 +59,7 @@ def synthesize(folder):
 
 
 def _stack(app, name, *, fan_out_arn=None, mapping=None, alarms=None, paused=None):
-    """The stack ``tuned`` also has an alias, a topic and an encrypted stream."""
+    """The stack ``tuned`` also has an alias, a topic, an encrypted stream and a bounded lot."""
     from aws_cdk import Environment, Stack, aws_iam, aws_kinesis, aws_kms, aws_lambda, aws_sns
 
     from stacks.constructs import AlarmProps, ConsumerDashboard, KeyedConsumer, MappingProps
@@ -93,6 +93,7 @@ def _stack(app, name, *, fan_out_arn=None, mapping=None, alarms=None, paused=Non
         mapping=MappingProps(**mapping or {}),
         alarms=AlarmProps(topic=topic, **alarms or {}),
         paused=paused,
+        max_parked_keys=50 if name == "tuned" else None,
     )
     stack.add_metadata("Environment", consumer.environment)
     if mapping is None:

@@ -4,7 +4,8 @@ Parameters:
   FunctionName:
     Type: String
     Description: A function with FAILURE_POLICY=park, PARKING_TABLE, PARKING_CONSUMER and
-      REDRIVE_BATCH_SIZE in its environment
+      REDRIVE_BATCH_SIZE in its environment. On a large stream, also set MAX_PARKED_KEYS. At that
+      limit, a failing record blocks its shard and uses the mapping's retries, as under stop.
   FunctionAlias:
     Type: String
     Default: ''
@@ -74,7 +75,8 @@ Parameters:
     Default: 2000
     MinValue: 100
     MaxValue: 10000
-    Description: With fewer than 250, Lambda can discard records in an outage of less than an hour
+    Description: Use at least 250, which last about an hour in the local simulation. AWS does not
+      document the delay between retries, so they can run out sooner.
   StartingPosition:
     Type: String
     Default: TRIM_HORIZON
@@ -88,6 +90,12 @@ Parameters:
     Type: String
     Default: ''
     Description: The SNS topic to notify. If it is empty, the alarms notify nobody.
+  ParkedKeysThreshold:
+    Type: Number
+    Default: 100
+    MinValue: 1
+    Description: The number of parked keys at which the parked alarm fires. It must not exceed the
+      function's MAX_PARKED_KEYS.
   LagWindowMinutes:
     Type: Number
     Default: 5

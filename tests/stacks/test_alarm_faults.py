@@ -145,8 +145,8 @@ class Fault:
         }
 
 
-def _lot() -> ParkingLot:
-    return ParkingLot(consumer=LOT, store=MemoryParkingStore())
+def _lot(**limits) -> ParkingLot:
+    return ParkingLot(consumer=LOT, store=MemoryParkingStore(), **limits)
 
 
 def _alarms(folder: Path) -> dict[str, Alarm]:
@@ -365,6 +365,19 @@ def test_many_parked_keys_raise_an_alarm_without_blocking_the_shard(fault):
     parked.minutes(3)
     assert parked.goes_off("parked") in (4, 5)
     assert "lambda-standard-failed" in parked.silent()
+
+
+@both_kinds
+def test_a_shard_blocked_by_max_parked_keys_fires_an_alarm_long_before_its_retries_end(fault, kind):
+    """The mapping has the fewest retries that the construct accepts under `park`."""
+    policy = FailurePolicy.park(_lot(max_parked_keys=1), attempts=1)
+    full = fault(kind, policy=policy, maximum_retry_attempts=100)
+    full.minutes(1, "poison")
+    full.minutes(1, "more poison")
+    full.minutes(30)
+    blocked_min = full.goes_off("failed") - 1
+    assert blocked_min == 3
+    assert full.goes_off("on-failure") - 1 > 7 * blocked_min
 
 
 def test_a_key_that_failed_for_a_day_raises_an_alarm(

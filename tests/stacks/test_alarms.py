@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from shardlane_lab.dashboard import parse_alarm
+from shardlane_lab.metric import Datum
 from stacks.synth import ROOT
-from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.cloud_assembly import CloudAssembly, metrics_of, recorded
 from tests.stacks.test_printed_commands import resolver_of
 
 ALARM = "AWS::CloudWatch::Alarm"
@@ -38,11 +40,14 @@ PUBLISHED = {
     **dict.fromkeys(("DroppedRecords", "ParkedKeys", "OldestParkedKeyAge"), PROCESSOR),
     "RestingKeys": PROCESSOR,
 }
-ONLY_IN_ALARMS = {"FailedInvocations": {"RuleName"}}
+ONLY_IN_ALARMS = {"FailedInvocations": {"RuleName"}} | {
+    f"{kind}ThrottleEvents": {"TableName"} for kind in ("Read", "Write")
+}
 NAMESPACES = {
     "AWS/Lambda": (MAPPING, FUNCTION),
     "AWS/Kinesis": (STREAM, FAN_OUT),
     "AWS/Events": ({"RuleName"},),
+    "AWS/DynamoDB": ({"TableName"},),
     "AWS/SQS": ({"QueueName"},),
     "Shardlane": (PROCESSOR,),
     "Orders": ({"service", "label"},),
@@ -60,6 +65,7 @@ EVERY_CONSUMER = {
     "parked",
     "parked-age",
     "schedule",
+    "table-throttling",
 }
 WORKER_ALARMS = {"silent", "late", "losing", "gaps", "checkpoint-age", "held-up", "stalled"}
 ALARMS = {
@@ -107,10 +113,40 @@ def test_every_alarm_has_the_dimensions_its_metric_is_published_under(
     distinct: CloudAssembly,
 ) -> None:
     for alarm in distinct.of_type(ALARM):
-        properties = alarm.properties
-        dimensions = set(_dimensions(properties))
-        assert dimensions == (PUBLISHED | ONLY_IN_ALARMS)[properties["MetricName"]]
-        assert dimensions in NAMESPACES[properties["Namespace"]]
+        for metric in metrics_of(alarm):
+            dimensions = set(_dimensions(metric))
+            assert dimensions == (PUBLISHED | ONLY_IN_ALARMS)[metric["MetricName"]]
+            assert dimensions in NAMESPACES[metric["Namespace"]]
+
+
+@pytest.mark.parametrize(
+    ("per_minute", "expected"),
+    [
+        pytest.param([50_000] * 4, {"OK"}, id="a burst"),
+        pytest.param([3] * 20, {"OK"}, id="a few requests"),
+        pytest.param([900, 0, 0] * 7, {"OK"}, id="occasional bursts"),
+        pytest.param([100] * 5, {"OK", "ALARM"}, id="sustained"),
+        pytest.param([100, 0] * 5, {"OK", "ALARM"}, id="every other minute"),
+    ],
+)
+def test_only_lasting_throttling_of_the_table_fires_its_alarm(distinct, per_minute, expected):
+    name = "shardlane-test-lambda-standard-table-throttling"
+    properties = distinct.one(ALARM, AlarmName=name).properties
+    total, *queries = properties["Metrics"]
+    # Without FILL, CloudWatch can keep the state of an alarm on a DynamoDB metric without data.
+    assert total["Expression"] == " + ".join(f"FILL({each['Id']}, 0)" for each in queries)
+    table = {"Ref": distinct.one("AWS::DynamoDB::Table").logical_id}
+    for stat in (each["MetricStat"] for each in queries):
+        assert _dimensions(stat["Metric"]) == {"TableName": table}
+        flat = stat["Metric"] | {
+            "Dimensions": [],
+            "Statistic": stat["Stat"],
+            "Period": stat["Period"],
+        }
+        metric = {"namespace": flat["Namespace"], "name": flat["MetricName"], "dimensions": ()}
+        data = [Datum(**metric, at_ms=n * 60_000, value=x) for n, x in enumerate(per_minute) if x]
+        history = parse_alarm(name, properties | flat).history(recorded(data, 0, 30))
+        assert (set(history), history[-1]) == (expected, "OK")
 
 
 def test_somebody_is_told_when_it_begins_and_when_it_is_over(distinct: CloudAssembly) -> None:

@@ -48,7 +48,7 @@ def imported(stack, arn=FUNCTION_ARN, **arguments):
     )
 
 
-def connect(function, name="Orders", consumer="billing", alarms=None, **mapping):
+def connect(function, name="Orders", consumer="billing", alarms=None, limit=None, **mapping):
     stack = Stack.of(function)
     return KeyedConsumer(
         stack,
@@ -58,6 +58,7 @@ def connect(function, name="Orders", consumer="billing", alarms=None, **mapping)
         consumer=consumer,
         alarms=alarms,
         mapping=MappingProps(**mapping),
+        max_parked_keys=limit,
     )
 
 
@@ -88,6 +89,14 @@ def add_shared_functions(app):
     arguments = {"consumer": first.part, "on_failure": first.on_failure}
     source = aws_kinesis.Stream.from_stream_arn(stack, "Imported", STREAM_ARN)
     KeyedConsumer(stack, "Refunds", function=function, source=source, **arguments)
+
+
+def add_limits(app):
+    for limit in (50, 200):
+        connect(new_function(Stack(app, f"limit{limit}")), alarms=AlarmProps(), limit=limit)
+    first = connect(function := new_function(Stack(app, "limits")), limit=30)
+    for name, limit in (("Refunds", 200), ("Returns", None)):
+        connect(function, name, first.part, limit=limit)
 
 
 def add_sizes(app):
@@ -138,6 +147,7 @@ def made(tmp_path_factory):
     app = App(outdir=str(folder), analytics_reporting=False)
     add_shared_functions(app)
     add_sizes(app)
+    add_limits(app)
     add_alarms_without_topics(app)
     add_adoptions(app)
     for retries in (0, 1, 2):
@@ -195,10 +205,35 @@ def test_two_streams_share_one_lot_and_the_smaller_batch_size(made):
     assert warnings_of(made, "shared") == []
 
 
+@pytest.mark.parametrize(("limit", "threshold"), [(50, 50), (200, 100)])
+def test_the_parked_alarm_fires_at_max_parked_keys_at_the_latest(made, limit, threshold):
+    stack = made.stack(f"limit{limit}")
+    assert variables_of(stack)["MAX_PARKED_KEYS"] == str(limit)
+    assert stack.one(ALARM, MetricName="ParkedKeys").properties["Threshold"] == threshold
+
+
+def test_the_lowest_max_parked_keys_of_a_function_applies(made):
+    assert variables_of(made.stack("limits"))["MAX_PARKED_KEYS"] == "30"
+
+
+@pytest.mark.parametrize("limit", [0, True, "200", 2.5])
+def test_an_invalid_max_parked_keys_is_rejected(limit):
+    with pytest.raises(ValueError, match="max_parked_keys must be an integer of at least 1, got"):
+        KeyedConsumer(
+            None, "Orders", function=None, source=None, consumer="b", max_parked_keys=limit
+        )
+
+
+@pytest.mark.parametrize("name", ["LATEST", "TRIM_HORIZON"])
+def test_the_starting_position_can_be_the_cdks_enum(name):
+    given = MappingProps(starting_position=aws_lambda.StartingPosition[name])
+    assert given == MappingProps(starting_position=name)
+
+
 def test_a_second_stream_gets_its_own_mapping_alarms_and_dashboard(made):
     shared = made.stack("shared")
     names = [each.properties["AlarmName"] for each in shared.of_type(ALARM)]
-    assert len(set(names)) == len(names) == 17
+    assert len(set(names)) == len(names) == 18
     second = shared.one("AWS::Lambda::EventSourceMapping", BatchSize=500)
     for what in ("failed", "dropped", "on-failure", "dead"):
         alarm = shared.one(ALARM, AlarmName=f"shared-billing-Refunds-{what}")
@@ -221,7 +256,7 @@ def test_separate_lots_keep_the_last_one_and_name_what_is_overridden(made):
 def test_aliases_of_one_function_share_a_lot(made):
     shared = made.stack("shared-aliases")
     assert variables_of(shared)["REDRIVE_BATCH_SIZE"] == "20"
-    assert len(shared.of_type(ALARM)) == 17
+    assert len(shared.of_type(ALARM)) == 18
     assert warnings_of(made, "shared-aliases") == []
 
 
@@ -250,7 +285,7 @@ def test_a_second_stream_in_another_stack_keeps_its_alarm_names(made):
         ("default-size", "at least 30 seconds, or at least 1280 MB"),
         ("small-alias", "a timeout of 29 seconds and 128 MB"),
         ("records4501", "records of 4501 KiB"),
-        ("no-topic", "These 12 alarms notify nobody"),
+        ("no-topic", "These 13 alarms notify nobody"),
         ("adopted", "batching_window_s from 30 to 0, parallelization_factor from 10 to 1."),
     ],
 )

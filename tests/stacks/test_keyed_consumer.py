@@ -343,7 +343,7 @@ def test_alarms_of_a_qualified_function_use_its_plain_name(tmp_path, kind):
     values = [
         each["Value"]
         for alarm in app.of_type("AWS::CloudWatch::Alarm")
-        for each in alarm.properties["Dimensions"]
+        for each in alarm.properties.get("Dimensions", ())
         if each["Name"] in ("FunctionName", "function")
     ]
     name = {"Ref": app.one("AWS::Lambda::Function").logical_id}
@@ -370,7 +370,7 @@ def test_fan_out_alarms_exist_only_in_the_streams_account(tmp_path, account, cou
     app.synth()
     made = CloudAssembly(tmp_path)
     alarms = made.of_type("AWS::CloudWatch::Alarm")
-    of_stream = [each for each in alarms if each.properties["Namespace"] == "AWS/Kinesis"]
+    of_stream = [each for each in alarms if each.properties.get("Namespace") == "AWS/Kinesis"]
     assert ["Condition" in each.body for each in of_stream] == [conditional] * count
     conditions = list(made.templates["orders"].get("Conditions", {}).values())
     same_account = {"Fn::Equals": [{"Ref": "AWS::AccountId"}, "111122223333"]}

@@ -43,6 +43,7 @@ PARAMETERS = {
         "StartingPosition": "AT_TIMESTAMP",
         "StartingPositionTimestamp": 1_780_000_000,
         "LagWindowMinutes": 21,
+        "ParkedKeysThreshold": 50,
         "FilterPattern2": app.FILTERS[0],
         "FilterPattern5": app.FILTERS[1],
     },
@@ -173,6 +174,22 @@ def test_the_sam_example_configures_the_function_for_its_nested_stack(templates,
     assert parent["Logs"] == {"RetentionInDays": 30}
 
 
+@pytest.mark.parametrize(("limit", "threshold"), [("", 100), ("50", 50)])
+def test_the_sam_example_passes_the_limit_to_the_function_and_the_alarm(limit, threshold):
+    example = load(SAM)
+    example["Resources"]["BillingRole"] = {"Type": "AWS::IAM::Role"}
+    parent = deployed(
+        "app", example, StreamArn=app.STREAM_ARN, MaxParkedKeys=limit, ParkedKeysThreshold=threshold
+    )
+    nested = deployed("nested", load(TEMPLATE), **parent["Consumer"]["Parameters"])
+    variables = parent["Billing"]["Environment"]["Variables"]
+    assert variables["MAX_PARKED_KEYS"] == limit
+    assert int(nested["Alarmsparked"]["Threshold"]) == threshold
+    _, *metrics = nested["Alarmstablethrottling"]["Metrics"]
+    table = [{"Name": "TableName", "Value": variables["PARKING_TABLE"]}]
+    assert [each["MetricStat"]["Metric"]["Dimensions"] for each in metrics] == [table] * 2
+
+
 def test_the_policy_name_is_valid_in_a_nested_stack_with_the_longest_name():
     nested = deployed("n" * 128, load(TEMPLATE), **REQUIRED, ParkingTableName="parking")
     assert re.fullmatch(r"[\w+=,.@-]{1,128}", nested["Grants"]["PolicyName"])
@@ -252,9 +269,24 @@ def test_terraform_has_the_same_schedule(both):
     assert {"qualifier": "$LATEST"} | config == as_arguments(construct["RedriveOnce"])
 
 
+def as_query(given):
+    """Rewrites an element of an alarm's Metrics as the values that are set in a metric_query."""
+    query = as_arguments(given)
+    for stat in query.pop("metric_stat", ()):
+        (metric,) = stat.pop("metric")
+        dimensions = {each["Name"]: each["Value"] for each in metric["dimensions"]}
+        query["metric"] = [metric | stat | {"dimensions": dimensions, "unit": ""}]
+    return {name: value for name, value in query.items() if value}
+
+
 def test_terraform_has_the_same_alarms(both):
     construct, module = both
-    expected = {}
+    throttling = as_arguments(construct.pop("Alarmstablethrottling"))
+    throttling["metric_query"] = [as_query(each) for each in throttling.pop("metrics")]
+    expected = {throttling["alarm_name"]: throttling | {"actions_enabled": True}}
+    (planned,) = (each for each in module["aws_cloudwatch_metric_alarm"] if "metric_query" in each)
+    queries = sorted(planned["metric_query"], key=lambda each: each["id"])
+    planned["metric_query"] = [{x: y for x, y in each.items() if y} for each in queries]
     for alarm in (as_arguments(each) for each in construct.values() if "AlarmName" in each):
         dimensions = {each["Name"]: each["Value"] for each in alarm.pop("dimensions")}
         alarm.pop("warm_up_configuration", None)  # Earlier providers reject this setting.

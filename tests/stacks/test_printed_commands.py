@@ -26,7 +26,7 @@ def check_complete(command):
     program, *arguments = shlex.split(command)
     if program == "shardlane":
         given = vars(parser(arguments[0]).parse_args(arguments))
-        if "table" in given:
+        if "table" in given and not (given.get("from_sqs") or given.get("from_s3")):
             assert given["function"] or (given["table"] and given["consumer"]), command
 
 
@@ -85,8 +85,11 @@ def test_the_alarms_of_a_stage_name_their_function_or_table(otherwise):
         for each in otherwise.of_type("AWS::CloudWatch::Alarm")
     )
     (table,) = (each for each in names("AWS::DynamoDB::Table") if "Leases" not in each)
+    (bucket,) = names("AWS::S3::Bucket")
+    resend = f"redrive --from-s3 s3://{bucket}/aws/lambda/ --journal redrive.journal"
     expected = {
         "stuck",
+        *(f"{resend} --function {each}" for each in names("AWS::Lambda::Function")),
         f"parked --table {table} --consumer {stack.name}-worker",
         *(f"parked --function {each}" for each in names("AWS::Lambda::Function")),
     }
@@ -98,11 +101,13 @@ def test_the_alarms_of_the_template_and_the_module_name_their_function(variant, 
     resources = deployed("app", load(TEMPLATE), **REQUIRED, FunctionAlias=alias).values()
     planned = json.loads(RECORDING.read_text("utf-8"))["modules"][variant]
     target = f"{FUNCTION}:{alias}" if alias else FUNCTION
-    expected = {
-        f"shardlane {x} --region {REGION}" for x in ("stuck", f"parked --function {target}")
-    }
-    for descriptions in (
-        [each.get("AlarmDescription", "") for each in resources],
-        [each["alarm_description"] for each in planned["aws_cloudwatch_metric_alarm"]],
-    ):
+    for queue, descriptions in {
+        "app-OnFailure": [each.get("AlarmDescription", "") for each in resources],
+        f"{variant}-billing-on-failure": [
+            each["alarm_description"] for each in planned["aws_cloudwatch_metric_alarm"]
+        ],
+    }.items():
+        resend = f"redrive --from-sqs arn:aws:sqs:{REGION}:{ACCOUNT}:{queue} --function {target}"
+        commands = ("stuck", f"parked --function {target}", resend)
+        expected = {f"shardlane {each} --region {REGION}" for each in commands}
         assert alarm_commands(descriptions) == expected

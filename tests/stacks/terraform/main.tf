@@ -51,6 +51,7 @@ module "tuned" {
   stream_consumer         = { name = "my-efo", arn = "${local.foreign_arn}/consumer/my-efo:1780000000" }
   stream_key_arn          = "arn:aws:kms:us-east-1:123456789012:key/1234abcd-12ab-34cd-56ef-1234567890ab"
   stream_in_other_account = true
+  max_parked_keys         = 50
   batch_size              = 250
   batching_window_s       = 2
   parallelization_factor  = 3
