@@ -133,7 +133,8 @@ def delivery(runs: Sequence[RunFigures]) -> str:
         if total := sum(count for _, count in counts):
             labels = dict.fromkeys(label for label, count in counts if count)
             sentences.append(f"{title}: {count_text(total)} ({', '.join(labels)}).")
-    return " ".join(sentences) or "Every consumer received every record exactly once."
+    scope = "the latency run" if len(runs) == 1 else "the latency runs"
+    return " ".join(sentences) or f"In {scope}, every consumer received every record exactly once."
 
 
 # --- notes ------------------------------------------------------------------------------------

@@ -117,14 +117,21 @@ def test_a_page_is_whole_at_every_width_and_in_both_modes(
 
 
 @pytest.mark.parametrize("width", [900, 1440])
-def test_the_headline_is_one_line_about_latency(browser, report, width):
+def test_the_latency_headline_fits_on_one_line(browser, report, width):
     browser.open(report, width=width)
     text, lines = browser.evaluate(
         "(e => [e.textContent, e.offsetHeight / parseFloat(getComputedStyle(e).lineHeight)])"
-        "(document.querySelector('h1'))"
+        "(document.querySelector('.headline'))"
     )
     assert text.startswith("Median latency")
     assert round(lines) == 1
+
+
+def test_a_laptop_shows_both_pictures_without_scrolling(browser, report):
+    browser.open(report, width=1440)
+    for section in ("poison", "distribution"):
+        plot = f"document.querySelector('#{section} svg.plot').getBoundingClientRect()"
+        assert browser.evaluate(f"{plot}.top + {plot}.height / 2 < innerHeight")
 
 
 def test_the_mode_of_the_reader_sets_the_colours(browser: Page, report: Path) -> None:

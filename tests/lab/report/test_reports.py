@@ -80,16 +80,31 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 def test_the_page_is_the_committed_one(page: str) -> None:
     shown = re.sub(r'(class="plot">).*?</svg>', r"\1</svg>", page, flags=re.DOTALL)
-    shown = re.sub(r'(<section id="poison").*?</section>', r"\1></section>", shown, flags=re.DOTALL)
+    shown = re.sub(r'(<section id="poison[^"]*").*?</section>', r"\1></section>", shown, flags=re.DOTALL)
     if not GOLDEN.exists():
         GOLDEN.write_text(shown, encoding="utf-8")
     assert shown == GOLDEN.read_text(encoding="utf-8")
 
 
-def test_the_parking_result_follows_the_headline(page: str) -> None:
-    link = f'<a href="#poison">{poison_finding(poison_by_hand())}</a>'
-    assert f'</h1>\n<p class="headline">{link}' in page
-    assert re.findall(r'<section id="(\w+)"', page)[:2] == ["results", "poison"]
+def test_the_page_shows_the_bad_record_and_the_distribution_before_any_table(page):
+    assert re.findall("<h1>(.*)</h1>", page) == [poison_finding(poison_by_hand())]
+    sections = dict(re.findall(r'<section id="([\w-]+)"(.*?)</section>', page, flags=re.DOTALL))
+    assert list(sections)[:4] == ["poison", "distribution", "poison-results", "results"]
+    for name in ("poison", "distribution"):
+        assert 'class="plot"' in sections[name]
+        assert "<table" not in sections[name]
+    assert [name for name, text in sections.items() if "exactly once" in text] == ["distribution"]
+
+
+@pytest.mark.parametrize(("folder", "headline"), [(0, "One bad record"), (1, "Median latency")])
+def test_a_page_of_one_folder_has_its_own_headline_and_no_broken_link(
+    folders, tmp_path, folder, headline
+):
+    write_page(tmp_path / "page.html", *read_figures([Path(folders[folder])]))
+    page = (tmp_path / "page.html").read_text(encoding="utf-8")
+    (found,) = re.findall("<h1>(.*)</h1>", page)
+    assert found.startswith(headline)
+    assert set(re.findall(r'<a href="#([\w-]+)"', page)) <= set(re.findall(r'id="([\w-]+)"', page))
 
 
 def test_the_page_is_well_formed_and_loads_nothing(page: str) -> None:
