@@ -163,6 +163,41 @@ def test_an_alarm_on_a_line_is_named_and_drawn_where_it_does_not_flatten_the_dat
     assert ("stroke: var(--alarm)" in page) is drawn
 
 
+def rendered(tmp_path, shown, metrics):
+    write_dashboard(shown, metrics, tmp_path / "page.html", source="a test")
+    return (tmp_path / "page.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    ("values", "period_s", "legend"),
+    [
+        ([[300], [301], [2]], 60, "301"),
+        ([[], [], [2]], 60, "2 so far"),
+        ([[1], [2], [3], [4], [5], [7], [6]], 300, "5"),
+    ],
+)
+def test_a_legend_shows_the_last_complete_period(tmp_path, values, period_s, legend):
+    shown = dashboard(graph([*AGE, MOST | {"period": period_s}]))
+    page = rendered(tmp_path, shown, replace(recorded(*values), partial_minutes=1))
+    assert re.findall("<b>(.*?)</b>", page) == [legend]
+
+
+@pytest.mark.parametrize(
+    ("values", "tile"),
+    [
+        ("0110110", 'OK</b><span class="fired">In alarm from 20:30 to 20:32<'),
+        ("0011", 'In alarm</b><span class="fired">since 20:28<'),
+    ],
+)
+def test_an_alarm_that_fired_comes_first_and_shows_when(tmp_path, values, tile):
+    fires = replace(alarm(threshold=0), breaching=1, of_last=1)
+    arns = [f"arn:aws:cloudwatch:r:1:alarm:{name}" for name in ("quiet", "late")]
+    panel = {"type": "alarm", "properties": {"alarms": arns}}
+    shown = dashboard(panel, alarms=(replace(alarm(), name="quiet"), fires))
+    page = rendered(tmp_path, shown, recorded(*([float(each)] for each in values)))
+    assert page.index(f"late <b>{tile}") < page.index("quiet <b>OK</b></li>")
+
+
 def test_the_page_is_well_formed_and_text_is_markdown_without_raw_html(tmp_path: Path) -> None:
     text = {"type": "text", "properties": {"markdown": "## Late?\n<script>alert(1)</script>"}}
     nothing = ["Own", "Nothing", {"yAxis": "right"}]
@@ -213,8 +248,32 @@ def test_a_run_in_virtual_time_fills_its_widgets(assembly: Path, tmp_path: Path)
         for _, values in drawn_lines(widget, metrics)
         if values
     }
-    wanted = ("Incoming", "Records read", "Arrival to", "Iterator age", "Fan-out", "GB-seconds")
+    wanted = (
+        *("Incoming", "Records read", "Arrival to", "Iterator age", "Fan-out", "GB-seconds"),
+        "Handler failures",
+    )
+    assert (metrics.minutes, metrics.partial_minutes) == (2, 1)
     assert [each for each in wanted if not any(title.startswith(each) for title in filled)] == []
+
+
+def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(assembly, tmp_path):
+    chosen = experiment_file.load(experiment_file.find("parked-key")).shortened(480.0)
+    load = chosen.load.model_copy(update={"keys": 10})
+    run = play(Journal(tmp_path), chosen.model_copy(update={"load": load}), SimulatedRun)
+    shown = read_dashboard(assembly)
+    metrics = run_metrics(assembly, tmp_path, shown.metrics)
+    lines = {widget.title: drawn_lines(widget, metrics) for widget in shown.widgets}
+    assert [list(values.values()) for _, values in lines["Parked keys"]] == [
+        [0, 1, 1, 1, 1, 1, 1, 0]
+    ] * 2
+    assert max(max(values.values()) for _, values in lines["Iterator age (ms)"]) < 10_000
+    for line, _ in lines["Age of the oldest parked key (s)"]:
+        too_old = replace(alarm(threshold=240), metric=line.metric, breaching=1, of_last=1)
+        assert too_old.episodes(metrics) == [range(5, 7)]
+    for label in ("lambda-standard", "lambda-efo"):
+        handled = [each for each in run.samples if each.label == label]
+        assert sorted(each.seq for each in handled) == list(range(96))
+        assert [each.seq for each in handled if each.key == "key-3"] == list(range(3, 96, 10))
 
 
 @pytest.mark.slow("starts the local AWS services in a process of their own")

@@ -84,6 +84,8 @@ def execute_run(given: argparse.Namespace) -> int:
         return _run_all(given, chosen, _simulated(given))
     if given.model == "fast":
         raise LabError("--model fast requires --target simulated")
+    if any(each.failing_key for each in chosen.values()):
+        raise LabError(f"{given.experiment} has a failing_key, which requires --target simulated")
     if given.target == "aws":
         from shardlane_cli.common.aws import explained
 

@@ -6,6 +6,7 @@ import json
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,16 @@ class Alarm:
                 state = "INSUFFICIENT_DATA"
             states.append(state)
         return states
+
+    def episodes(self, metrics: Recorded) -> list[range]:
+        """Returns the minutes of each uninterrupted time in the ALARM state."""
+        step, start, found = max(1, self.metric.period_s // 60), 0, []
+        for state, periods in groupby(self.history(metrics)):
+            end = min(start + step * len(list(periods)), metrics.minutes)
+            if state == "ALARM":
+                found.append(range(start, end))
+            start = end
+        return found
 
     def _breaches(self, value: float | None) -> bool | None:
         if value is not None:

@@ -15,6 +15,7 @@ from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.record import Run, read_run
 from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, per_minute, percentile
+from shardlane_lab.report.figures import lasted_s
 
 Points = Mapping[int, float]
 """Maps the first minute of each period to its value. Periods without data are omitted."""
@@ -40,6 +41,8 @@ class Recorded:
     rows: Sequence[MinuteStatistic]
     start_ms: float
     minutes: int
+    partial_minutes: int = 0
+    """How many of the last minutes the run or the time range covers only in part."""
 
     def points(self, metric: Metric) -> Points:
         """Returns the statistic of each period. As in CloudWatch, the dimensions must match
@@ -51,6 +54,10 @@ class Recorded:
             if (row.namespace, row.name, row.dimensions) == name:
                 groups[row.minute // minutes * minutes].append(row)
         return {minute: _value(groups[minute], metric.stat) for minute in sorted(groups)}
+
+    def is_complete(self, minute: int, period_s: int) -> bool:
+        """Whether the period that starts at ``minute`` has ended."""
+        return minute + max(1, period_s // 60) <= self.minutes - self.partial_minutes
 
 
 def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
@@ -95,7 +102,10 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
     rows += per_minute(_sampled(run, lacking), run.record.started_ms)
     last = max((row.minute for row in rows), default=0)
     minutes = max(last + 1, round(run.record.seconds / 60))
-    return Recorded(rows=rows, start_ms=run.record.started_ms, minutes=minutes)
+    partial = minutes - int(lasted_s(run) // 60)
+    return Recorded(
+        rows=rows, start_ms=run.record.started_ms, minutes=minutes, partial_minutes=partial
+    )
 
 
 def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
@@ -136,6 +146,7 @@ def local_metrics(
         rows=[replace(row, minute=row.minute - first) for row in rows],
         start_ms=start_ms + first * 60_000,
         minutes=minutes + 1 - first,
+        partial_minutes=1,
     )
 
 

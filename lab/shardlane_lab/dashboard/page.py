@@ -102,19 +102,18 @@ def _drawn(
     html = MarkdownIt("js-default").render(widget.markdown)
     shown = {"widget": widget, "html": html, "problem": ""}
     if widget.kind == "alarm":
-        states = {each.name: each.history(metrics)[-1] for each in dashboard.alarms}
-        if not metrics.rows:  # an alarm on missing data would always fire
-            states = {}
-        return shown | {"states": [(name, states.get(name)) for name in widget.alarm_names]}
+        return shown | {"states": _alarm_tiles(widget, dashboard, metrics)}
     try:
         lines = drawn_lines(widget, metrics)
     except LabError as error:
         return shown | {"problem": str(error)}
     watched = {line.metric for line, _ in lines}
     alarms = [each for each in dashboard.alarms if each.metric in watched]
+    period_s = max((line.metric.period_s for line in widget.lines if line.metric), default=60)
     return shown | {
+        "fired": [(each.name, when) for each in alarms if (when := _last_episode(each, metrics))],
         "lines": [
-            (line, series_stroke(place), _number([*values.values()][-1]) if values else "no data")
+            (line, series_stroke(place), _legend(values, period_s, metrics))
             for place, (line, values) in enumerate(lines)
         ],
         "alarms": [(each, each.history(metrics)[-1]) for each in alarms],
@@ -124,7 +123,48 @@ def _drawn(
     }
 
 
-def _number(value: float, _: object = None) -> str:
+def _alarm_tiles(
+    widget: Widget, dashboard: Dashboard, metrics: Recorded
+) -> list[tuple[str, str | None, str]]:
+    """Returns the name, state and last episode of each alarm, with those that fired first."""
+    # Without any metrics, an alarm on missing data would always fire.
+    alarms = {each.name: each for each in dashboard.alarms} if metrics.rows else {}
+    tiles = [
+        (name, alarms[name].history(metrics)[-1], _last_episode(alarms[name], metrics))
+        if name in alarms
+        else (name, None, "")
+        for name in widget.alarm_names
+    ]
+    return sorted(tiles, key=lambda tile: (tile[1] != "ALARM", not tile[2]))
+
+
+def _last_episode(alarm: Alarm, metrics: Recorded) -> str:
+    """Describes when the alarm was last in the ALARM state. Empty if it never fired."""
+    if not metrics.rows or not (episodes := alarm.episodes(metrics)):
+        return ""
+    start, end = episodes[-1].start, episodes[-1].stop
+    if end == metrics.minutes:
+        return f"since {_clock(metrics, start)}"
+    return f"from {_clock(metrics, start)} to {_clock(metrics, end)}"
+
+
+def _legend(values: Points, period_s: int, metrics: Recorded) -> str:
+    """Returns the last value of a complete period, because a partial one has too low a count."""
+    complete = [value for minute, value in values.items() if metrics.is_complete(minute, period_s)]
+    if complete:
+        return _number(complete[-1])
+    return f"{_number([*values.values()][-1])} so far" if values else "no data"
+
+
+def _clock(metrics: Recorded, minute: float) -> str:
+    return f"{datetime.fromtimestamp(metrics.start_ms / 1000 + minute * 60, UTC):%H:%M}"
+
+
+def _tick(value: float, _: object) -> str:
+    return f"{value / 1e6:g}M" if abs(value) >= 1e6 else _number(value)
+
+
+def _number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
 
 
@@ -139,9 +179,6 @@ def _graph(
 
     from shardlane_lab.report.plots import ALARM, blank, series_stroke, styled, svg
 
-    def clock(minute: float, _: object) -> str:
-        return f"{datetime.fromtimestamp(metrics.start_ms / 1000 + minute * 60, UTC):%H:%M}"
-
     with styled():
         two = any(line.axis == "right" for line, _ in lines)
         figure, left = blank((410, 170), left=54, right=54 if two else 14, bottom=22)
@@ -154,20 +191,23 @@ def _graph(
                 color=stroke.colour.stand_in,
                 lw=1.7,
                 marker=".",
-                ms=6,
+                ms=6 if metrics.minutes <= 30 else 2.5,
             )
             if stroke.dash:
                 drawn.set_dashes(stroke.dash)
-        for each in axes.values():
-            top = each.dataLim.ymax  # infinite without data
-            each.set_ylim(0, top * 1.1 if 0 < top < float("inf") else 1.0)
-            each.yaxis.set_major_locator(MaxNLocator(nbins=4))
-            each.yaxis.set_major_formatter(FuncFormatter(_number))
+        for side in axes.values():
+            top = side.dataLim.ymax  # infinite without data
+            side.set_ylim(0, top * 1.1 if 0 < top < float("inf") else 1.0)
+            side.yaxis.set_major_locator(MaxNLocator(nbins=4))
+            side.yaxis.set_major_formatter(FuncFormatter(_tick))
         # A threshold far above the data would flatten the graph, so it is only listed below it.
         for alarm in alarms:
             if alarm.threshold <= left.get_ylim()[1]:
                 left.axhline(alarm.threshold, color=ALARM.stand_in, lw=1.1, dashes=(5, 3))
+            for each in alarm.episodes(metrics):
+                span = (each.start - 0.5, each.stop - 0.5)
+                left.axvspan(*span, color=ALARM.stand_in, alpha=0.12, lw=0)
         left.set_xlim(-0.5, max(1, metrics.minutes) - 0.5)
         left.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True, min_n_ticks=1))
-        left.xaxis.set_major_formatter(FuncFormatter(clock))
+        left.xaxis.set_major_formatter(FuncFormatter(lambda minute, _: _clock(metrics, minute)))
         return svg(figure, name, f"{widget.title}, per minute")

@@ -214,6 +214,23 @@ class Outage(_Event):
             yield FaultWindow(kind=kind, operation=operation, from_s=self.at_s, until_s=until_s)
 
 
+class FailingKey(_Event):
+    """A key that the Lambda handlers reject, under the `park` policy. Simulated runs only."""
+
+    key: int = Field(default=0, ge=0, le=999_999)
+    """Partition key number; 3 means `key-3`"""
+    until_s: Seconds
+    """When the handlers are fixed and the key is redriven"""
+
+    @model_validator(mode="after")
+    def _check(self) -> FailingKey:
+        if self.until_s <= self.at_s:
+            raise ValueError(
+                f"until_s must be greater than at_s ({self.at_s:g}), got {self.until_s:g}"
+            )
+        return self
+
+
 class Reshard(_Event):
     """A call to `UpdateShardCount`."""
 
@@ -268,6 +285,8 @@ class Experiment(_Table):
     """Read outages"""
     reshards: tuple[Reshard, ...] = Field(default=(), strict=False)
     """Shard count changes"""
+    failing_key: FailingKey | None = None
+    """A key that is parked until a fix"""
     service: Service = Service()
     """Local Kinesis settings"""
     variants: tuple[Variant, ...] = Field(default=(), strict=False, max_length=50, exclude=True)
@@ -305,6 +324,22 @@ class Experiment(_Table):
                     f"twice the current count), got {reshard.shards}"
                 )
             shards = reshard.shards
+        return self
+
+    @model_validator(mode="after")
+    def _check_failing_key(self) -> Experiment:
+        if (failing := self.failing_key) is None:
+            return self
+        if not any(consumer.kind in MAPPING_KINDS for consumer in self.consumers):
+            raise ValueError(f"failing_key requires a {' or '.join(MAPPING_KINDS)} consumer")
+        for name, value, limit_name, limit in (
+            ("key", failing.key, "load.keys", self.load.keys),
+            ("until_s", failing.until_s, "seconds", self.seconds),
+        ):
+            if value >= limit:
+                raise ValueError(
+                    f"failing_key: {name} must be less than {limit_name} ({limit:g}), got {value:g}"
+                )
         return self
 
     def labels(self) -> list[tuple[str, Consumer]]:

@@ -157,6 +157,7 @@ def outside_measured_range(experiment: Experiment) -> list[str]:
         "concurrent producers": load.senders > 1,
         "poison records": load.poison,
         "injected faults": experiment.faults or experiment.outages,
+        "a failing key": experiment.failing_key,
         "resharding": experiment.reshards,
         "the shardlane worker": any(kind.startswith("shardlane-") for kind in kinds),
     }

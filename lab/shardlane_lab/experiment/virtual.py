@@ -10,15 +10,12 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import asdict
+from functools import partial
 from random import Random
 from typing import Any
 
-from shardlane import Record
-from shardlane.batch.embedded import process_on_running_loop
 from shardlane.consumer import Source, Tuning
 from shardlane.consumer.config import Environment
-from shardlane.telemetry import BatchMetrics
-from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.functions import InProcessFunction
 from shardlane_lab.aws.mapping import (
     EventSourceMapping,
@@ -45,75 +42,24 @@ from shardlane_lab.experiment.readers import (
 from shardlane_lab.experiment.record import ConsumerRecord, Sample
 from shardlane_lab.experiment.retries import RETRY_CALIBRATIONS, SdkClient
 from shardlane_lab.experiment.run import Course, play_events, shipped_consumer
+from shardlane_lab.experiment.simulated_functions import (
+    TIMEOUT_S,
+    WORKERS,
+    OrderLatency,
+    ParkingOrderLatency,
+    function_metrics,
+)
 from shardlane_lab.experiment.volume import ROUND_TRIP_MS
 from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.limits import Caller, Delays
 from shardlane_lab.kinesis.model import Kinesis
-from shardlane_lab.metric import Observer
 from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 
 READING_BEFORE_S = 3.0
 """How long the consumers run before the first record is sent."""
 SHOW_EVERY_S = 5.0
-WORKERS = 4
-TIMEOUT_S = 30.0
-"""``WORKERS`` and ``TIMEOUT_S`` repeat the functions' settings in the dev stage, so that a
-simulation needs no template. A test compares them with the app."""
 OVERHEAD_S = 0.005
 """The duration of an invocation, excluding the time in the handler."""
-
-
-class VirtualClock:
-    """A clock that reads the running loop's time. It does not support blocking sleeps."""
-
-    def monotonic_s(self) -> float:
-        return asyncio.get_running_loop().time()
-
-    def wall_ms(self) -> float:
-        return wall_ms()
-
-    def sleep_s(self, seconds: float) -> None:
-        raise RuntimeError("a thread cannot sleep in virtual time")
-
-
-class OrderLatency:
-    """Simulates the order-latency function with the real batch processing code and a record handler
-    that sleeps for ``handle_ms``. ``handler`` is the Lambda handler."""
-
-    def __init__(
-        self, function: str, receiver: Receiver, workers: int, random: Random, observer: Observer
-    ) -> None:
-        """``workers`` is the number of concurrent keys. ``observer`` receives the processor's
-        metrics."""
-        self._metrics = BatchMetrics(function, write=self._tell)
-        self._observer = observer
-        self._receiver = receiver
-        self._workers = workers
-        self._random = random
-        self._clock = VirtualClock()
-
-    async def handler(self, event: Mapping[str, Any], context: Any) -> dict[str, Any]:
-        entries = event["Records"]
-
-        async def measure(record: Record) -> None:
-            await self._receiver.handle(record, len(entries), wall_ms())
-
-        outcome = await process_on_running_loop(
-            entries,
-            measure,
-            context,
-            workers=self._workers,
-            clock=self._clock,
-            draw=self._random.random,
-        )
-        self._metrics.tell(outcome, wall_ms=wall_ms(), now_s=self._clock.monotonic_s())
-        unsettled = outcome.first_unsettled
-        failures = [] if unsettled is None else [{"itemIdentifier": unsettled}]
-        return {"batchItemFailures": failures}
-
-    def _tell(self, line: str) -> None:
-        for datum in embedded_data(line):
-            self._observer(datum)
 
 
 class SimulatedRun(Course):
@@ -142,6 +88,7 @@ class SimulatedRun(Course):
         )
         self._client = InProcessKinesis(self._model, wall_ms)
         self._library: list[LibraryConsumer] = []
+        self._incidents: list[Callable[[], Coroutine[Any, Any, None]]] = []
 
     async def prepare(self, stack: AsyncExitStack) -> None:
         self._stream_arn = await create_stream(
@@ -165,6 +112,7 @@ class SimulatedRun(Course):
     async def send(self, stack: AsyncExitStack) -> None:
         events = play_events(self.experiment, self._model, self.stream, wall_ms)
         self._go_on(stack, self._show(), events, *(each.tell_gauges() for each in self._library))
+        self._go_on(stack, *(run_incident() for run_incident in self._incidents))
         client = self._sdk("producer")
         await produce(self.experiment.plan(), client, self.stream, self.collector.tell, wall_ms)
 
@@ -221,22 +169,31 @@ class SimulatedRun(Course):
             Tuning(environment=environment),
         )
 
+    def _function(self, name: str, consumer: Consumer, receiver: Receiver) -> InProcessFunction:
+        workers = consumer.workers if "workers" in consumer.model_fields_set else WORKERS
+        random = self._random(f"{receiver.label}/backoff")
+        metrics = partial(function_metrics, receiver.label, name, self.data.append)
+        deploy = partial(
+            InProcessFunction,
+            wall_ms=wall_ms,
+            name=name,
+            timeout_s=TIMEOUT_S,
+            duration_s=OVERHEAD_S,
+            observer=self.data.append,
+        )
+        if (failing := self.experiment.failing_key) is None:
+            return deploy(handler=OrderLatency(receiver, workers, random, metrics()).handler)
+        code = ParkingOrderLatency(receiver, workers, random, metrics, failing)
+        function = deploy(handler=code.handler)
+        self._incidents.append(partial(code.run_incident, function.invoke))
+        return function
+
     def _mapping(
         self, named: ConsumerRecord, consumer: Consumer, receiver: Receiver, arn: str | None
     ) -> EventSourceMapping:
         assert named.function is not None
         assert named.mapping_uuid is not None
-        observer = self.data.append
-        workers = consumer.workers if "workers" in consumer.model_fields_set else WORKERS
-        random = self._random(f"{named.label}/backoff")
-        function = InProcessFunction(
-            handler=OrderLatency(named.function, receiver, workers, random, observer).handler,
-            wall_ms=wall_ms,
-            name=named.function,
-            timeout_s=TIMEOUT_S,
-            duration_s=OVERHEAD_S,
-            observer=observer,
-        )
+        function = self._function(named.function, consumer, receiver)
         identity = MappingIdentity(
             uuid=named.mapping_uuid,
             function_name=function.name,
@@ -249,7 +206,7 @@ class SimulatedRun(Course):
             kinesis=InProcessKinesis(self._model, wall_ms, self._caller(arn)),
             invoke=function.invoke,
             wall_ms=wall_ms,
-            observer=observer,
+            observer=self.data.append,
             destination=_forget,
             rng=self._random(f"{named.label}/mapping"),
             timing=PollTiming.measured() if self._measured else PollTiming.exact(),

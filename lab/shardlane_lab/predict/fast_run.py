@@ -39,6 +39,7 @@ def model_inputs(experiment: Experiment) -> tuple[ShardLoad, list[Reader]]:
     unsupported: dict[str, object] = {
         "more than one shard": experiment.shards > 1,
         **{name: getattr(experiment, name) for name in ("reshards", "faults", "outages")},
+        "failing_key": experiment.failing_key,
         "load.poison": load.poison,
         "load.hot_key_share": load.hot_key_share,
         f"load.distribution {load.distribution!r}": load.distribution != "turns",

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardlane.telemetry import NAMESPACE
+from shardlane_lab.cli.main import main
 from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment import shipped
 from shardlane_lab.experiment.file import Experiment
@@ -47,10 +48,10 @@ def test_a_processor_counts_in_virtual_time_too() -> None:
     counted = {
         (row.name, row.dimensions): row.sum for row in run.statistics if row.namespace == NAMESPACE
     }
-    functions = [each.function for each in run.record.consumers if each.function]
+    functions = [each for each in run.record.consumers if each.function]
     assert functions
-    for function in functions:
-        where = dimensions(consumer=function)
+    for each in functions:
+        where = dimensions(consumer=each.label, function=each.function)
         assert counted["FailedRecords", where] > 0
         assert counted["ParkedRecords", where] == 0, "the shipped mapping stops"
 
@@ -217,3 +218,25 @@ def test_another_seed_gives_another_run() -> None:
         other = SimulatedRun(whole.model_copy(update={"service": service}), progress)
         run_virtual(other.run())
     assert latencies(other.result(), "lambda-efo") != latencies(played("round-1"), "lambda-efo")
+
+
+@pytest.mark.parametrize(
+    ("edit", "arguments", "message"),
+    [
+        (("", ""), ["--target", "local"], "requires --target simulated"),
+        (("", ""), ["--model", "fast"], "does not support failing_key"),
+        (("until_s = 5100", "until_s = 600"), [], "until_s must be greater than at_s (600)"),
+        (("until_s = 5100", "until_s = 6000"), [], "until_s must be less than seconds (6000)"),
+        (("key = 3", "key = 40"), [], "key must be less than load.keys (40)"),
+        (('lambda-standard"\n\n[[consumers]]\nkind = "lambda-efo', "boto3-efo"), [], "a lambda-"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:--model is deprecated")
+def test_a_failing_key_that_cannot_be_simulated_is_rejected(
+    tmp_path, capsys, edit, arguments, message
+):
+    path = tmp_path / "experiment.toml"
+    path.write_text(shipped()["parked-key"].read_text("utf-8").replace(*edit), "utf-8")
+    run = ["run", str(path), "--target", "simulated", "--out", str(tmp_path / "out"), *arguments]
+    assert main(run) == 2
+    assert message in capsys.readouterr().err

@@ -13,7 +13,7 @@ from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment.file import Experiment, Mapping
 from shardlane_lab.experiment.local import wire
 from shardlane_lab.experiment.run import shipped_consumer
-from shardlane_lab.experiment.virtual import TIMEOUT_S, WORKERS
+from shardlane_lab.experiment.simulated_functions import TIMEOUT_S, WORKERS
 
 
 @pytest.fixture(scope="module")

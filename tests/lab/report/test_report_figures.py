@@ -227,7 +227,8 @@ def test_the_finding_compares_the_lambda_mappings_of_the_first_round():
 
 def test_whether_everything_came_once_is_said() -> None:
     assert (
-        delivery([figures(run(many(10)))]) == "In the latency run, every consumer received every record exactly once."
+        delivery([figures(run(many(10)))])
+        == "In the latency run, every consumer received every record exactly once."
     )
     assert delivery([figures(run([*many(9), sample(3, 700)]))]) == (
         "Missing records: 1 (boto3-get-records). Duplicate deliveries: 1 (boto3-get-records)."

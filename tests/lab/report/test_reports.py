@@ -80,7 +80,9 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 def test_the_page_is_the_committed_one(page: str) -> None:
     shown = re.sub(r'(class="plot">).*?</svg>', r"\1</svg>", page, flags=re.DOTALL)
-    shown = re.sub(r'(<section id="poison[^"]*").*?</section>', r"\1></section>", shown, flags=re.DOTALL)
+    shown = re.sub(
+        r'(<section id="poison[^"]*").*?</section>', r"\1></section>", shown, flags=re.DOTALL
+    )
     if not GOLDEN.exists():
         GOLDEN.write_text(shown, encoding="utf-8")
     assert shown == GOLDEN.read_text(encoding="utf-8")
