@@ -54,6 +54,7 @@ nav:
       - Stuck shards: operations/stuck-shards.md
       - Redriving records: operations/redriving.md
       - Alarm runbooks: operations/runbooks.md
+      - Large streams: operations/large-streams.md
       - Costs: operations/costs.md
   - Reference:
       - Python API: reference/python-api.md
