@@ -71,6 +71,9 @@ lowest: setup ## Test the Lambda processor with the oldest Powertools and boto3 
 peers: lowest ## Test with real databases, SDKs, OpenTofu and third-party consumers (see CONTRIBUTING.md)
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers -r tests/shardlane/peers_clients.txt
 	@PYTHONPATH=.venv/peers $(BIN)/python -m pytest -q -W ignore::DeprecationWarning tests/shardlane/peers_clients.py
+	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers-old -r tests/shardlane/peers_clients_old.txt
+	@PYTHONPATH=.venv/peers-old:.venv/peers $(BIN)/python -m pytest -q -W ignore::DeprecationWarning \
+	  tests/shardlane/peers_clients.py -k clickhouse
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/monitoring -r tests/e2e/docs/peers_monitoring.txt
 	@PYTHONPATH=.venv/monitoring $(BIN)/python -m pytest -q tests/e2e/docs/peers_monitoring.py
 	@$(BIN)/python -m bench.databases

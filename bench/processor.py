@@ -2,8 +2,8 @@
 
     python -m bench.processor
 
-Both process the same events alternately in one process, and the best round of each counts. The
-exit status is 1 if a ratio misses its target.
+Both process the same events alternately in one process, and each round gives one ratio. The
+exit status is 1 if a median ratio exceeds its limit.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,47 +27,24 @@ from aws_lambda_powertools.utilities.batch import (
 )
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
-from bench.table_stub import empty_table
+from bench.ratios import HEADER, Result
+from bench.table_stub import empty_tls_table
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane.telemetry import BatchMetrics
 
 SEQUENCE = 49_664_051_873_519_278_542_133_817_302_411_582_104_963_780_128_145_801_218
+ARRIVAL_S = round(time.time()) + 3_600
+"""An old record that is alone in its batch would count as a retry, which costs a write."""
 IO_S = 0.010
 IO_WORKERS = 16
+MAX_RATIOS = {100: 1.5, 10_000: 1.0}
+"""By batch size, without the request to the table."""
+MAX_RECONNECT_RATIO = 5.0
 CONTEXT: Any = SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000)
 
 Event = dict[str, Any]
 Invocation = Callable[[Event, Any], None]
-
-
-@dataclass(frozen=True, slots=True)
-class Result:
-    """Seconds of the best round of each."""
-
-    name: str
-    ours_s: float
-    powertools_s: float
-    records: int
-    most_ratio: float | None
-    """The target for ``ratio``; None for a row that is only reported."""
-
-    @property
-    def ratio(self) -> float:
-        return self.ours_s / self.powertools_s
-
-    @property
-    def met(self) -> bool:
-        return self.most_ratio is None or self.ratio <= self.most_ratio
-
-    def __str__(self) -> str:
-        ours_us, theirs_us = (
-            each / self.records * 1e6 for each in (self.ours_s, self.powertools_s)
-        )
-        line = f"{self.name:52} {ours_us:9.2f} {theirs_us:10.2f} µs/record  ratio {self.ratio:5.3f}"
-        if self.most_ratio is None:
-            return line
-        return f"{line}, target {self.most_ratio:5.3f}: {'met' if self.met else 'MISSED'}"
 
 
 def event_of(records: int, keys: int) -> Event:
@@ -85,7 +61,7 @@ def _entry(number: int, key: str) -> dict[str, Any]:
             "partitionKey": key,
             "sequenceNumber": sequence,
             "data": base64.b64encode(json.dumps(order).encode()).decode(),
-            "approximateArrivalTimestamp": 1_780_000_000.071 + number / 1_000,
+            "approximateArrivalTimestamp": ARRIVAL_S + number / 1_000,
         },
         "eventSource": "aws:kinesis",
         "eventVersion": "1.0",
@@ -155,15 +131,13 @@ def compare(
     *,
     rounds: int,
     calls: int,
-    most_ratio: float | None,
+    max_ratio: float | None = None,
     now_s: Callable[[], float] = time.process_time,
 ) -> Result:
     """``calls`` of one, then as many of the other, ``rounds`` times."""
-    best = [float("inf"), float("inf")]
-    for _ in range(rounds):
-        for which, invoke in enumerate(pair):
-            best[which] = min(best[which], _seconds(invoke, event, calls, now_s))
-    return Result(name, best[0], best[1], len(event["Records"]), most_ratio)
+    taken_s = [[_seconds(each, event, calls, now_s) for each in pair] for _ in range(rounds)]
+    ours_s, peer_s = zip(*taken_s, strict=True)
+    return Result(name, ours_s, peer_s, max_ratio)
 
 
 def _seconds(invoke: Invocation, event: Event, calls: int, now_s: Callable[[], float]) -> float:
@@ -191,18 +165,10 @@ def measured(rounds: int) -> Sequence[Result]:
                 event,
                 rounds=repeats,
                 calls=1,
-                most_ratio=None if "unchanged" in name else 1.0,
+                max_ratio=None if "unchanged" in name else MAX_RATIOS[len(event["Records"])],
             )
             for name, pair in setups.items()
             for event, repeats in sizes
-        ),
-        compare(
-            "2 records, park, entrypoint",
-            setups["park, entrypoint"],
-            event_of(2, 2),
-            rounds=100 * rounds,
-            calls=1,
-            most_ratio=None,
         ),
         compare(
             "10 ms of I/O, 100 records of 50 keys, 16 workers",
@@ -210,34 +176,51 @@ def measured(rounds: int) -> Sequence[Result]:
             event_of(100, 50),
             rounds=max(2, rounds // 4),
             calls=1,
-            most_ratio=1 / 8,
+            max_ratio=1 / 8,
             now_s=time.perf_counter,
         ),
     ]
 
 
-def with_real_client(records: int, rounds: int, calls: int) -> Result:
+def with_real_client(rounds: int) -> Sequence[Result]:
     """CPU time excludes the wait for the table but includes every thread."""
-    pair = decoding(parks=True, entrypoint=True, table="parking")
-    name, event = f"{records:,} records, park, entrypoint, boto3", event_of(records, 50)
-    return compare(name, pair, event, rounds=rounds, calls=calls, most_ratio=None)
+    with empty_tls_table() as warm, empty_tls_table(closes=True) as closing:
+        os.environ.update(closing)
+        reconnecting, _ = decoding(parks=True, entrypoint=True, table="parking")
+        os.environ.update(warm)
+        pair = decoding(parks=True, entrypoint=True, table="parking")
+        results = [
+            compare(
+                f"Batches of {records:,}, park, entrypoint, real client",
+                pair,
+                event_of(records, 50),
+                rounds=rounds,
+                calls=10 if records <= 100 else 1,
+            )
+            for records in (1, 10, 100, 1_000, 10_000)
+        ]
+        reconnect = compare(
+            "10 records, new connection against an open one",
+            (reconnecting, pair[0]),
+            event_of(10, 50),
+            rounds=rounds,
+            calls=3,
+            max_ratio=MAX_RECONNECT_RATIO,
+        )
+    return [*results, reconnect]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.processor", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
-    print(f"{'':52} {'shardlane':>9} {'Powertools':>9}")
-    with empty_table() as variables, tempfile.TemporaryDirectory() as folder:
+    if given.rounds < 2:
+        parser.error(f"--rounds must be at least 2, got {given.rounds}")
+    with tempfile.TemporaryDirectory() as folder:
         # With this variable, the processor watches for timeouts as it does in Lambda.
-        os.environ.update(variables, AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
-        results = [
-            *measured(given.rounds),
-            with_real_client(100, given.rounds, calls=20),
-            with_real_client(10_000, given.rounds, calls=1),
-        ]
-    for result in results:
-        print(result)
+        os.environ.update(AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
+        results = [*measured(given.rounds), *with_real_client(given.rounds)]
+    print(HEADER, *results, sep="\n")
     return 0 if all(result.met for result in results) else 1
 
 

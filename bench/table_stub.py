@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import ssl
+import tempfile
 import threading
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
@@ -11,6 +13,7 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 Item = dict[str, Any]
@@ -22,8 +25,9 @@ class _Table(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
-    def __init__(self, partitions: Partitions, *args: Any) -> None:
+    def __init__(self, partitions: Partitions, closes: bool, *args: Any) -> None:
         self._partitions = partitions
+        self._closes = closes
         super().__init__(*args)
 
     def do_POST(self) -> None:
@@ -32,6 +36,8 @@ class _Table(BaseHTTPRequestHandler):
         body = json.dumps(response, separators=(",", ":")).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
+        if self._closes:
+            self.send_header("Connection", "close")
         self.end_headers()
         self.wfile.write(body)
 
@@ -56,8 +62,22 @@ def _sort_key(item: Item) -> str:
     return str(item["sk"]["S"])
 
 
-def _serve(parent: Connection, partitions: Partitions) -> None:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_Table, partitions))
+def _tls(bundle: Path) -> ssl.SSLContext:
+    """Write botocore's root certificates and the stub's own to ``bundle``."""
+    from botocore.httpsession import DEFAULT_CA_BUNDLE
+
+    from shardlane_lab.kinesis.server import made_tls
+
+    context = made_tls(bundle)
+    context.set_alpn_protocols(["http/1.1"])
+    bundle.write_bytes(bundle.read_bytes() + Path(DEFAULT_CA_BUNDLE).read_bytes())
+    return context
+
+
+def _serve(parent: Connection, partitions: Partitions, bundle: Path | None, closes: bool) -> None:
+    server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_Table, partitions, closes))
+    if bundle is not None:
+        server.socket = _tls(bundle).wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     parent.send(server.server_port)
     parent.poll(None)  # It returns when the parent closes the pipe.
@@ -68,16 +88,28 @@ def empty_table() -> AbstractContextManager[dict[str, str]]:
 
 
 @contextmanager
-def table_of(partitions: Partitions) -> Iterator[dict[str, str]]:
+def empty_tls_table(*, closes: bool = False) -> Iterator[dict[str, str]]:
+    """With ``closes``, every request needs a new connection."""
+    with tempfile.TemporaryDirectory() as folder:
+        bundle = Path(folder) / "bundle.pem"
+        with table_of({}, bundle, closes=closes) as variables:
+            yield variables | {"AWS_CA_BUNDLE": str(bundle)}
+
+
+@contextmanager
+def table_of(
+    partitions: Partitions, bundle: Path | None = None, *, closes: bool = False
+) -> Iterator[dict[str, str]]:
     """Yield the AWS variables for the stub. Its CPU time is spent in a process of its own."""
     spawn = get_context("spawn")
     ours, theirs = spawn.Pipe()
-    process = spawn.Process(target=_serve, args=(theirs, partitions), daemon=True)
+    process = spawn.Process(target=_serve, args=(theirs, partitions, bundle, closes), daemon=True)
     with theirs:
         process.start()
+    scheme = "http" if bundle is None else "https"
     with ours:
         yield {
-            "AWS_ENDPOINT_URL_DYNAMODB": f"http://127.0.0.1:{ours.recv()}",
+            "AWS_ENDPOINT_URL_DYNAMODB": f"{scheme}://127.0.0.1:{ours.recv()}",
             "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "false",
             "AWS_ACCESS_KEY_ID": "local",
             "AWS_SECRET_ACCESS_KEY": "local",

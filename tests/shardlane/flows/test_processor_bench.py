@@ -6,22 +6,21 @@ import pytest
 
 from bench import processor
 from bench.cold_import import layer_bytes
-from bench.processor import Result
+from bench.ratios import Result
 
 
 def test_both_processors_take_the_benchmarks_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(processor, "IO_S", 0.0)
     for pair in (processor.decoding(parks=True, entrypoint=True), processor.waiting()):
-        result = processor.compare(
-            "few", pair, processor.event_of(4, 2), rounds=1, calls=1, most_ratio=1.0
-        )
-        assert result.ours_s > 0 < result.powertools_s
-        assert result.records == 4
+        result = processor.compare("few", pair, processor.event_of(4, 2), rounds=2, calls=1)
+        assert len(result.ours_s) == len(result.peer_s) == 2
+        assert min(*result.ours_s, *result.peer_s) > 0
 
 
-def test_a_target_that_is_missed_is_said_so() -> None:
-    assert "MISSED" in str(Result("slow", 2.0, 1.0, 100, most_ratio=1.0))
-    assert "met" in str(Result("fast", 1.0, 2.0, 100, most_ratio=1.0))
+def test_result_gives_the_quartiles_of_paired_ratios_and_checks_the_median() -> None:
+    ours_s, peer_s = [10.0, 2.0, 6.0, 4.0, 9.0], [10.0, 1.0, 2.0, 1.0, 1.0]
+    assert str(Result("row", ours_s, peer_s, 3.0)).endswith("3.00 (2.00–4.00), limit 3: met")
+    assert str(Result("row", ours_s, peer_s, 2.5)).endswith("MISSED")
 
 
 def test_the_layer_is_small() -> None:
