@@ -78,6 +78,7 @@ peers: lowest ## Test with real databases, SDKs, OpenTofu and third-party consum
 	@PYTHONPATH=.venv/monitoring $(BIN)/python -m pytest -q tests/e2e/docs/peers_monitoring.py
 	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
+	@$(BIN)/python -m pytest -q tests/stacks/soak_typescript.py
 	@$(BIN)/python tools/check_terraform.py
 	@$(BIN)/python -m bench.peers.run
 
