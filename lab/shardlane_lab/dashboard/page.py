@@ -111,7 +111,7 @@ def _drawn(
     alarms = [each for each in dashboard.alarms if each.metric in watched]
     period_s = max((line.metric.period_s for line in widget.lines if line.metric), default=60)
     return shown | {
-        "fired": [(each.name, when) for each in alarms if (when := _last_episode(each, metrics))],
+        "fired": sorted({_last_episode(each, metrics) for each in alarms} - {""}),
         "lines": [
             (line, series_stroke(place), _legend(values, period_s, metrics))
             for place, (line, values) in enumerate(lines)
@@ -195,10 +195,13 @@ def _graph(
             )
             if stroke.dash:
                 drawn.set_dashes(stroke.dash)
+            elif any(values == earlier for _, earlier in lines[:place]):
+                drawn.set_dashes((3, 3))  # A solid line would hide the identical one below it.
+                drawn.set_marker("")
         for side in axes.values():
             top = side.dataLim.ymax  # infinite without data
             side.set_ylim(0, top * 1.1 if 0 < top < float("inf") else 1.0)
-            side.yaxis.set_major_locator(MaxNLocator(nbins=4))
+            side.yaxis.set_major_locator(MaxNLocator(nbins=4, integer=True))
             side.yaxis.set_major_formatter(FuncFormatter(_tick))
         # A threshold far above the data would flatten the graph, so it is only listed below it.
         for alarm in alarms:

@@ -231,7 +231,7 @@ def _rings(axes: Axes, points: Sequence[tuple[float, float]], colour: Colour) ->
 def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> str:
     """Plots each consumer's cumulative latency distribution, with a scale that expands both
     tails."""
-    figure, axes = blank((500, 270))
+    figure, axes = blank((460, 250))
     axes.grid(True, axis="x")
     log_axis(axes, "x", span)
     axes.set_yscale("logit")
