@@ -207,7 +207,9 @@ def test_a_thread_that_runs_a_loop_already_is_told_what_to_do() -> None:
     calls = Calls()
 
     async def main() -> int | None:
-        with pytest.raises(ShardlaneError, match="on another thread"):
+        with pytest.raises(
+            ShardlaneError, match="create async clients and sessions in the handler"
+        ):
             run(KeyedBatchProcessor(), "a", calls)
         return await asyncio.to_thread(run, KeyedBatchProcessor(), "a", calls)
 

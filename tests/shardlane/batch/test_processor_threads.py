@@ -175,11 +175,10 @@ def test_threads_see_the_callers_context() -> None:
 
 
 def test_no_thread_outlives_a_batch() -> None:
-    run(KeyedBatchProcessor(workers=4), "abcd" * 10, lambda record: None)
-    for thread in threading.enumerate():
-        if thread.name.removeprefix("shardlane-").isdigit():
-            thread.join(PATIENCE_S)
-            assert not thread.is_alive()
+    for _ in range(20):
+        before = set(threading.enumerate())
+        run(KeyedBatchProcessor(workers=8), "abcdefgh", lambda record: None)
+        assert set(threading.enumerate()) <= before
 
 
 @settings(deadline=None, max_examples=50)

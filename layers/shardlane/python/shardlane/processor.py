@@ -16,7 +16,7 @@ from shardlane.batch.entrypoint import Entrypoint, FunctionCall
 from shardlane.batch.events.records import asks_for_redrive
 from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.host import Host
-from shardlane.batch.powertools import HookLogger, PerThread, per_thread
+from shardlane.batch.powertools import HookLogger, PerThread, overrides, per_thread
 from shardlane.batch.redrive.loop import Redrives
 from shardlane.batch.runner import Runner
 from shardlane.batch.scheduling.bulk import MAX_BULK_SIZE
@@ -151,6 +151,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             interrupt_on_timeout=interrupt_on_timeout,
             logger=self._failure_logger,
             host=self._host(),
+            has_failure_hook=lambda: overrides(self, "failure_handler"),
         )
         self.model: Any = model
         self.logger: Any = None if logger is None else HookLogger(logger)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
 from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingError
 
+from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.state import Batch
 from shardlane.errors import HandlerTimeout
 from shardlane.outcome import BatchOutcome
@@ -68,10 +69,12 @@ class Processed:
             self.results += zip(repeat("success"), values, entries)
             self.success_messages += entries
             return
+        after_batch = SavedContext() if hooks and errors else None
         for position, entry in enumerate(entries):
             if position in errors:
-                record = batch.records.record(position)
-                self._add_failure(record, errors[position], hooks, processor.exceptions)
+                record, context = batch.records.record(position), batch.context_of(position)
+                with context.restored(after_batch) if context and after_batch else nullcontext():
+                    self._add_failure(record, errors[position], hooks, processor.exceptions)
             elif position not in not_handled:
                 self._add_success(entry, values[position], hooks)
 
@@ -143,12 +146,14 @@ class HookLogger:
             self._logger.warning(msg, *args, **kwargs)
 
 
+def overrides(processor: BasePartialBatchProcessor, hook: str) -> bool:
+    """Return whether the application has replaced the method with the name ``hook``."""
+    function = getattr(getattr(processor, hook), "__func__", None)
+    return function is not getattr(BasePartialBatchProcessor, hook)
+
+
 def _hooks_of(processor: BasePartialBatchProcessor) -> Hooks | None:
-    base = BasePartialBatchProcessor
-    if (
-        getattr(processor.success_handler, "__func__", None) is base.success_handler
-        and getattr(processor.failure_handler, "__func__", None) is base.failure_handler
-    ):
+    if not (overrides(processor, "success_handler") or overrides(processor, "failure_handler")):
         return None
     from shardlane.batch.hooks import Hooks
 

@@ -7,6 +7,7 @@ the same for records from the parking lot.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from functools import partial
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any
@@ -68,6 +69,7 @@ class Runner:
         interrupt_on_timeout: bool = False,
         logger: FailureLogger,
         host: Host,
+        has_failure_hook: Callable[[], bool] = lambda: False,
     ) -> None:
         self.policies = policies
         self.workers = workers
@@ -86,6 +88,7 @@ class Runner:
         if check_choice("unique_keys", self.unique_keys, (True, False)) and not self.bulk_size:
             raise SettingsError("unique_keys applies to bulk handlers, so it requires bulk_size")
         self.host = host
+        self._has_failure_hook = has_failure_hook
         self._process_notes = MemoryNotes()
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._extra_attempts = ExtraAttempts(policies, self._credit.now_s)
@@ -216,7 +219,7 @@ class Runner:
 
     def call_handlers(self, failures: Failures, handler: Handler, context: Any) -> None:
         batch, call = failures.batch, self._call(handler, context)
-        dispatcher = Dispatcher(batch, failures, self._parse)
+        dispatcher = Dispatcher(batch, failures, self._parse, self._has_failure_hook)
         # A crash can be attributed to a record only if nothing else is running.
         workers = 1 if batch.counts_attempts else self.workers
         batch.budget.invocation.is_in_handlers = True
@@ -224,9 +227,8 @@ class Runner:
             if is_async(handler):
                 self.host.run_async(run_on_loop(dispatcher, call, workers))
             elif isinstance(handler, MaybeAsync):
-                self._run_without_loop(
-                    dispatcher, partial(handler.call_without_loop, call), workers
-                )
+                without_loop = partial(handler.call_without_loop, call)
+                copy_context().run(self._run_without_loop, dispatcher, without_loop, workers)
                 if batch.needs_loop:
                     run = handler.loop.run_until_complete if handler.loop else self.host.run_async
                     run(run_on_loop(dispatcher, partial(handler.call_on_loop, call), workers))

@@ -19,6 +19,7 @@ from shardlane.batch.deadline.budget import Budget
 from shardlane.batch.events.order_keys import OrderKeys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.events.source import SourceEvent
+from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.plan import DeliveryPlan, RunningCall, Snapshot
 from shardlane.batch.recovery.hangs import HungRecord
 from shardlane.batch.scheduling.bulk import BulkCalls, next_of_call
@@ -99,6 +100,8 @@ class Batch:
         self._fast_path: FastPath | None = None
         self._thread_id = threading.get_ident()
         self._latencies_ms: dict[int, float] = {}
+        self._contexts: dict[int, SavedContext] = {}
+        """The context of each record's last failed call, if there is a ``failure_handler``."""
         self._has_begun = self._has_overtaken = self._is_exhausted = self._is_closed = False
         self._continues_during_backoff = False
         """Whether a single worker runs other keys while a record waits for a retry. It does not
@@ -319,6 +322,10 @@ class Batch:
                 self._bulk.has_failed = True
         return call.group, ran_s
 
+    def record_context(self, group: list[int], context: SavedContext) -> None:
+        with self._lock:
+            self._contexts.update(dict.fromkeys(group, context))
+
     def record_success(self, group: list[int], value: Any) -> None:
         results, schedule = self._results, self._schedule
         one_each = self.is_bulk and isinstance(value, list) and len(value) == len(group)
@@ -526,6 +533,10 @@ class Batch:
             results = self._results
             return results.values, dict(results.errors), set(results.parked_behind)
 
+    def context_of(self, position: int) -> SavedContext | None:
+        with self._lock:
+            return self._contexts.get(position)
+
     def forget_errors(self) -> None:
         """Call this once the errors are reported. Their tracebacks refer to this batch and to the
         event, and such a cycle would keep both in memory until a full garbage collection."""
@@ -533,6 +544,7 @@ class Batch:
             self._results.errors.clear()
             self._results.attempts.clear()
             self.keys.errors.clear()
+            self._contexts.clear()
             if self._bulk is not None:
                 self._bulk.forget_errors()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import signal
-import sys
 import traceback
 from collections.abc import Callable
 from functools import partial, wraps
@@ -106,21 +105,6 @@ def awaiting_wrapped(handler: Handler) -> Handler:
         return await result if inspect.isawaitable(result) else result
 
     return awaiting
-
-
-def current_trace() -> Callable[[], None]:
-    """Return a function that continues the caller's X-Ray trace on another thread.
-
-    Logger and OpenTelemetry use context variables, which each thread receives as a copy. The X-Ray
-    SDK behind Powertools' Tracer uses thread-local storage instead.
-    """
-    recorder: Any = getattr(sys.modules.get("aws_xray_sdk.core"), "xray_recorder", None)
-    # get_trace_entity() logs an error or raises when no segment is open.
-    storage = getattr(getattr(recorder, "context", None), "_local", None)
-    if not getattr(storage, "entities", None):
-        return lambda: None
-    entity = recorder.get_trace_entity()
-    return lambda: recorder.set_trace_entity(entity)
 
 
 def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> Call:

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -52,7 +53,7 @@ class MaybeAsync:
         self.has_returned_awaitable = True
         if asyncio.isfuture(result) and not result.get_loop().is_running():
             self.loop = result.get_loop()
-        raise NeedsLoop(lambda: result)
+        raise NeedsLoop(partial(_with_variables, copy_context(), result))
 
     async def call_on_loop(self, call: Call, argument: Any) -> Any:
         result = call(argument)
@@ -62,3 +63,10 @@ class MaybeAsync:
         if not self.has_returned_awaitable:  # It may have started a task that nobody awaits.
             raise TypeError("the handler uses the event loop: declare it with async def")
         return result
+
+
+def _with_variables(variables: Context, result: Awaitable[Any]) -> Awaitable[Any]:
+    """Continue a call with the context variables that its synchronous part has set."""
+    for variable, value in variables.items():
+        variable.set(value)
+    return result

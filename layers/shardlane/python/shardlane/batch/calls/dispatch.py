@@ -8,6 +8,7 @@ from typing import Any
 
 from shardlane.batch.calls.awaitables import NeedsLoop
 from shardlane.batch.calls.failures import Failures
+from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.parking.batch import cannot_park
 from shardlane.batch.state import Batch
 from shardlane.errors import BadRecord, ParkingError
@@ -23,13 +24,19 @@ class Dispatcher:
 
     Args:
         parse: Validates a record of a bulk call, and returns what the handler receives for it.
+        has_failure_hook: Returns whether ``failure_handler`` needs the context of a failed call.
     """
 
     def __init__(
-        self, batch: Batch, failures: Failures, parse: Callable[[Record], Any] | None = None
+        self,
+        batch: Batch,
+        failures: Failures,
+        parse: Callable[[Record], Any] | None = None,
+        has_failure_hook: Callable[[], bool] = lambda: False,
     ) -> None:
         self.batch = batch
         self._parse = parse
+        self._has_failure_hook = has_failure_hook
         self._failures = failures
         self._parking = failures.parking
 
@@ -123,6 +130,8 @@ class Dispatcher:
         if (ended := batch.end_call(position, has_failed=error is not None)) is None:
             return
         group, ran_s = ended
+        if error is not None and self._has_failure_hook():
+            batch.record_context(group, SavedContext())
         if batch.counts_attempts:
             self._parking.end_attempt(position)
         if error is None:

@@ -21,7 +21,8 @@ from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.deadline.timer import HandlerInterrupted, Timer
 from shardlane.batch.state import Batch, FastPath
 from shardlane.errors import BadRecord, ShardlaneError
-from shardlane.handling.calls import Call, current_trace, failure, finished
+from shardlane.handling.calls import Call, failure, finished
+from shardlane.handling.contexts import TaskContext, inheritance
 from shardlane.record import Record
 
 T = TypeVar("T")
@@ -168,7 +169,7 @@ class _Threads:
         self._dispatcher = dispatcher
         self._batch = dispatcher.batch
         self._call = call
-        self._continue_trace = current_trace()
+        self._inherit_context = inheritance()
         self._over = threading.Event()
         """Set when a thread ends, because the batch is finished, closed or needs a loop."""
         self._threads: list[threading.Thread] = []
@@ -179,17 +180,18 @@ class _Threads:
         first = batch.take()  # here, so that one record starts however late it is
         if first is None:
             return
-        moves_to_loop = False
+        moves_to_loop = is_idle = False
         try:
             self._start_threads(min(workers, len(set(batch.records.keys))), first)
             while not self._over.is_set() and (left_s := overrun.wait_s()) != 0:
                 self._over.wait(left_s)
             moves_to_loop = batch.needs_loop and self._join()
+            is_idle = batch.is_finished and not batch.is_closed
         finally:
             if not moves_to_loop:
                 # Whatever ended the wait, no thread may start a record of a batch that is over.
                 batch.close()
-                if not overrun.abandons_calls:
+                if is_idle or not overrun.abandons_calls:
                     self._join()
 
     def _join(self) -> bool:
@@ -202,8 +204,8 @@ class _Threads:
         """Raise ``RuntimeError`` if no thread can start. Fewer threads only take longer."""
         for number in range(count):
             thread = threading.Thread(
-                target=contextvars.copy_context().run,
-                args=(self._work, first if number == 0 else None),
+                target=self._work,
+                args=(first if number == 0 else None,),
                 name=f"shardlane-{number}",
                 daemon=True,  # a handler that hangs must not keep the process alive
             )
@@ -218,7 +220,7 @@ class _Threads:
     def _work(self, position: int | None) -> None:
         dispatcher, batch, call = self._dispatcher, self._batch, self._call
         try:
-            self._continue_trace()
+            self._inherit_context()
             if position is None:
                 position = batch.wait_and_take()
             while position is not None:
@@ -278,6 +280,10 @@ class _Tasks:
         """An interrupt: raised in a task it would tear down the loop, which outlives the batch."""
 
     async def work(self, position: int | None) -> None:
+        context = TaskContext()
+        await context.run(self._make_calls(position, context))
+
+    async def _make_calls(self, position: int | None, context: TaskContext) -> None:
         dispatcher, batch, task = self._dispatcher, self._dispatcher.batch, asyncio.current_task()
         coroutine = task and task.get_coro()
         try:
@@ -296,6 +302,8 @@ class _Tasks:
                         await self.aside(dispatcher.finish, position, error, result)
                         del error  # Its traceback refers to this frame.
                 self._changed.set()
+                if context.has_changed():
+                    await context.reset()
                 position = await self._next()
         except (KeyboardInterrupt, SystemExit) as crash:
             self.crash = crash
@@ -354,7 +362,9 @@ class KeptLoop:
             main.close()
             raise ShardlaneError(
                 "cannot run an async handler because this thread is already running an event loop; "
-                "call the function on another thread, for example with asyncio.to_thread"
+                "call the processor from synchronous code, outside asyncio.run. Handlers run on "
+                "the processor's event loop, so create async clients and sessions in the handler "
+                "on first use: those of another loop do not work there"
             )
         loop: asyncio.AbstractEventLoop | None = getattr(self._local, "loop", None)
         if loop is None or loop.is_closed():

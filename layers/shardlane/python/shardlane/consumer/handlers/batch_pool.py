@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import threading
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,7 +16,8 @@ from shardlane.consumer.handlers.failures import Failures
 from shardlane.consumer.handlers.pools import TaskWorkers, contained_in
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import DaemonPool, contained
-from shardlane.handling.calls import Call, attempt, attempt_async, current_trace
+from shardlane.handling.calls import Call, attempt, attempt_async
+from shardlane.handling.contexts import TaskContext, inheritance
 
 
 class BatchWorkers(TaskWorkers):
@@ -35,9 +35,10 @@ class BatchWorkers(TaskWorkers):
         draw: Callable[[], float],
     ) -> None:
         super().__init__(channel, failures, call, slots)
-        self._continue_trace = current_trace()
+        self._inherit_context = inheritance()
+        self._contexts: dict[Slot, TaskContext] = {}
         self._threads = {
-            slot: (DaemonPool(f"shardlane-batch-{lane}", most=1), contextvars.copy_context())
+            slot: DaemonPool(f"shardlane-batch-{lane}", most=1)
             for lane, slot in enumerate(slots if in_threads else ())
         }
         self._workers = {
@@ -66,22 +67,23 @@ class BatchWorkers(TaskWorkers):
         if self._threads and calling:
             await asyncio.wait(calling, timeout=within_s)  # A thread cannot be cancelled.
         await super().stop(within_s)
-        for thread, _ in self._threads.values():
+        for thread in self._threads.values():
             thread.close()
 
-    async def _work(self, slot: Slot) -> None:
+    async def _work(self, slot: Slot, context: TaskContext) -> None:
+        self._contexts[slot] = context
         if not self._threads:
             slot.task, slot.thread_id = asyncio.current_task(), threading.get_ident()
         await self._workers[slot].run()
 
     async def _call_in_thread(self, slot: Slot, call: Sequence[Delivery]) -> Exception | None:
-        records, (thread, context) = [HeldRecord(each) for each in call], self._threads[slot]
+        records, thread = [HeldRecord(each) for each in call], self._threads[slot]
 
         def attempt_in_thread() -> Exception | None:
             slot.thread_id = threading.get_ident()
-            self._continue_trace()
+            self._inherit_context()
             try:
-                return context.run(attempt, lambda _: self._call(records), records[0])
+                return attempt(lambda _: self._call(records), records[0])
             except BaseException as raised:
                 return contained(raised)
             finally:
@@ -93,6 +95,8 @@ class BatchWorkers(TaskWorkers):
     async def _call_on_loop(self, slot: Slot, call: Sequence[Delivery]) -> Exception | None:
         records, task = [HeldRecord(each) for each in call], slot.task
         assert task is not None
+        if self._contexts[slot].has_changed():
+            await self._contexts[slot].reset()
         slot.call = tuple(call)
         try:
             error = await attempt_async(lambda _: self._call(records), records[0])

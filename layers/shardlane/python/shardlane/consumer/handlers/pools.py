@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -22,7 +21,8 @@ from shardlane.consumer.handlers.failures import Failures
 from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import Signal, Turnstile, contained, loop_clock
-from shardlane.handling.calls import Call, attempt, attempt_async, current_trace
+from shardlane.handling.calls import Call, attempt, attempt_async
+from shardlane.handling.contexts import TaskContext, inheritance
 from shardlane.record import Record
 
 T = TypeVar("T")
@@ -63,14 +63,14 @@ class ThreadWorkers:
         self._call = call
         self._loop = asyncio.get_running_loop()
         self._failure: asyncio.Future[None] = self._loop.create_future()
-        self._continue_trace = current_trace()
+        self._inherit_context = inheritance()
         self._turnstile = Turnstile()
         self._gate = gate_of_loop()
         self.slots = slots
         self._threads = [
             threading.Thread(
-                target=contextvars.copy_context().run,
-                args=(self._run, slot),
+                target=self._run,
+                args=(slot,),
                 name=f"shardlane-worker-{number}",
                 daemon=True,
             )
@@ -96,7 +96,7 @@ class ThreadWorkers:
     def _run(self, slot: Slot) -> None:
         try:
             slot.thread_id = threading.get_ident()
-            self._continue_trace()
+            self._inherit_context()
             self._work(slot)
         except BaseException as error:
             with contextlib.suppress(RuntimeError):  # The event loop may have closed.
@@ -164,7 +164,7 @@ class TaskWorkers:
 
     def start(self) -> None:
         gated = gate_of_loop().gated
-        self._tasks = [asyncio.create_task(gated(self._work(slot), slot)) for slot in self.slots]
+        self._tasks = [asyncio.create_task(gated(self._run(slot), slot)) for slot in self.slots]
 
     async def failed(self) -> None:
         done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -188,7 +188,11 @@ class TaskWorkers:
         if tasks:
             await asyncio.wait([asyncio.gather(*tasks, return_exceptions=True)], timeout=within_s)
 
-    async def _work(self, slot: Slot) -> None:
+    async def _run(self, slot: Slot) -> None:
+        context = TaskContext()
+        await context.run(self._work(slot, context))
+
+    async def _work(self, slot: Slot, context: TaskContext) -> None:
         channel, call, failures = self._channel, self._call, self._failures
         screening = failures.screening
         task, clock_s = asyncio.current_task(), loop_clock()
@@ -197,6 +201,8 @@ class TaskWorkers:
         assert task is not None
         slot.task, slot.thread_id = task, threading.get_ident()
         while not channel.stopped:
+            if context.has_changed():
+                await context.reset()
             delivery, done = channel.take(done, wake), None
             if delivery is None:
                 await work_to_do.wait()

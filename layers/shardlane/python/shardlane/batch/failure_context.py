@@ -1,0 +1,80 @@
+"""Shows ``failure_handler``, which runs after the batch, the context of its record's failure."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from contextvars import Context, ContextVar, copy_context
+from typing import Any
+
+from aws_lambda_powertools.logging.formatter import LambdaPowertoolsFormatter
+
+_UNSET: Any = object()
+
+
+class SavedContext:
+    """The context variables and Powertools Logger keys at the time of its creation."""
+
+    def __init__(self) -> None:
+        self._variables = copy_context()
+        self._keys = {formatter: dict(formatter.log_format) for formatter in _formatters()}
+
+    @contextmanager
+    def restored(self, later: SavedContext) -> Iterator[None]:
+        """Within the block, undo the changes between this time and ``later``.
+
+        The block runs in the caller's context, so its tokens are valid and its own changes remain.
+        """
+        with ExitStack() as stack:
+            for variable, value in _differences(self._variables, later._variables):
+                stack.enter_context(_with_variable(variable, value))
+            for formatter, keys in later._keys.items():
+                for key, value in _differences(self._keys.get(formatter, keys), keys):
+                    stack.enter_context(_with_key(formatter, key, value))
+            yield
+
+
+def _formatters() -> set[LambdaPowertoolsFormatter]:
+    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
+    formatters = (each.formatter for logger in loggers for each in getattr(logger, "handlers", ()))
+    return {each for each in formatters if isinstance(each, LambdaPowertoolsFormatter)}
+
+
+def _differences(earlier: Mapping[Any, Any], later: Mapping[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield each name whose value has changed, with the earlier value."""
+    for name in dict.fromkeys([*earlier, *later]):
+        if (value := earlier.get(name, _UNSET)) is not later.get(name, _UNSET):
+            yield name, value
+
+
+@contextmanager
+def _with_variable(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    if value is _UNSET:  # A variable cannot be unset, but it can be given its default.
+        try:
+            value = Context().run(variable.get)
+        except LookupError:
+            value = variable.get(None)
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        if variable.get(_UNSET) is value:
+            variable.reset(token)
+
+
+@contextmanager
+def _with_key(formatter: LambdaPowertoolsFormatter, key: str, value: Any) -> Iterator[None]:
+    def assign(new: Any) -> None:
+        if new is _UNSET:
+            formatter.log_format.pop(key, None)
+        else:
+            formatter.log_format[key] = new
+
+    current = formatter.log_format.get(key, _UNSET)
+    assign(value)
+    try:
+        yield
+    finally:
+        if formatter.log_format.get(key, _UNSET) is value:
+            assign(current)
