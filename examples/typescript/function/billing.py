@@ -1,5 +1,6 @@
 """Bills each customer's orders in sequence. `app.ts` sets the failure policy and the table."""
 
+# ruff: noqa: T201
 import os
 from typing import Any
 
@@ -12,7 +13,7 @@ processor = KeyedBatchProcessor(on_failure=failure_policy(os.environ))
 
 def bill(record: Record) -> None:
     order = record.json()
-    print("billed order", order["id"], order["cents"] / 100)  # noqa: T201
+    print("billed order", order["id"], order["cents"] / 100)
 
 
 @processor.entrypoint

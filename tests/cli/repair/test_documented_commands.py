@@ -1,0 +1,64 @@
+"""The commands on the page about redriving run as printed, against two parked keys."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from shardlane_cli.main import main
+from tests.cli.incident import bad, corrected, good, incident, lines, write_lines
+from tests.e2e.docs.blocks import ROOT, blocks_of
+from tests.e2e.docs.commands import commands
+
+__all__ = ["incident"]
+
+BLOCKS = [
+    each
+    for each in blocks_of(ROOT / "docs/operations/redriving.md", ROOT)
+    if each.tag == "aws" and "--from-s3" not in each.text  # test_on_failure.py has those.
+]
+
+
+@pytest.fixture
+def lot(incident, monkeypatch):
+    """Bob's first order lacks a field, and Carol's is a test order. The page's files exist."""
+    bill = incident.bill
+
+    def bill_real_orders(record):
+        if "test" in record.json():
+            raise ValueError("test order")
+        bill(record)
+
+    monkeypatch.setattr(incident, "bill", bill_real_orders)
+    incident.send("bob", bad(1), good(2))
+    incident.send("carol", {"test": True}, good(2))
+    incident.run("export", "--key", "carol", "--output", "unwanted.jsonl")
+    Path("payload.json").write_text(json.dumps(good(1)))
+    return incident
+
+
+def prepare(words, lot, monkeypatch):
+    """Does what the page tells the reader to do before the command."""
+    if "--overwrite" in words:
+        lot.run("export", "--key", "bob", "--output", "wrong.jsonl")
+        write_lines("wrong.jsonl", [each | {"data": "{}"} for each in lines("wrong.jsonl")])
+        lot.run("import", "wrong.jsonl", "--backup", words[3], "--yes", status=1)
+    elif words[0] == "import":
+        write_lines(words[3], [corrected(each) for each in lines(words[3])])
+    elif words[0] == "redrive" and not any(each.endswith("-first") for each in words):
+        monkeypatch.setattr(lot, "bill", lambda record: None)
+
+
+@pytest.mark.parametrize("block", BLOCKS, ids=lambda block: block.name)
+def test_a_block_runs_as_printed(block, lot, monkeypatch, capsys):
+    before, is_changing = lot.parked(), False
+    for program, *words in commands(block.text):
+        if program == "shardlane":
+            prepare(words, lot, monkeypatch)
+            is_changing = words[0] not in ("parked", "export")
+            # The page explains that a restored record fails again.
+            assert main([*words, *["--yes"] * is_changing]) == int("--overwrite" in words)
+    if "--overwrite" in block.text:
+        assert lot.parked() == before
+    else:
+        assert (len(lot.parked()) < 2) == is_changing, capsys.readouterr()
