@@ -1,4 +1,4 @@
-"""The planner: even loads, nothing taken that lives, one hand-over at a time."""
+"""The planner evens out the loads, and takes no lease from a live owner."""
 
 from __future__ import annotations
 
@@ -100,27 +100,41 @@ def test_a_hand_over_that_is_being_drained_is_left_to_its_reader() -> None:
     assert planned(rows, A, held=frozenset({"s0", "s1"})).release == ()
 
 
-def test_an_idle_worker_asks_the_most_loaded_for_one() -> None:
+def test_an_idle_worker_asks_the_most_loaded_owner():
     rows = [lease(0, A), lease(1, A), lease(2, A), lease(3, B)]
-    ask = planned(rows, C).ask
-    assert ask is not None
-    assert ask.owner == A
+    assert [row.owner for row in planned(rows, C).ask] == [A]
 
 
-def test_an_owner_that_is_giving_is_not_asked_again() -> None:
-    rows = [lease(0, B, checkpoint_owner=A), lease(1, A), lease(2, A), lease(3, A)]
-    assert planned(rows, C).ask is None
+def test_an_owner_is_asked_for_more_leases_while_it_hands_one_over():
+    rows = [lease(0, B, checkpoint_owner=A), *(lease(n, A) for n in range(1, 9))]
+    assert [row.checkpoint_owner for row in planned(rows, C).ask] == [None, None]
+
+
+def test_requested_and_granted_leases_count_towards_the_target():
+    rows = [lease(0, B, checkpoint_owner=A), lease(1, B), *(lease(n, A) for n in range(2, 6))]
+    found = planned(rows, B, held=frozenset())
+    assert (taken_ids(found), len(found.ask)) == (["s1"], 1)
+
+
+def test_a_worker_at_its_target_leaves_a_surplus_to_the_others():
+    owners = [A] * 8 + [B] * 4 + [C]
+    rows = [lease(n, owner) for n, owner in enumerate(owners[1:])]
+    assert planned(rows, B).ask == ()
+
+
+def test_a_large_target_is_requested_within_fifty_scans():
+    assert len(planned([lease(n, A) for n in range(1_000)], B).ask) == 10
 
 
 def test_only_owners_that_answer_are_asked() -> None:
     rows = [lease(n, "kcl-worker-1") for n in range(4)]
-    assert planned(rows, A).ask is None
+    assert planned(rows, A).ask == ()
 
 
 def test_a_difference_of_one_is_even_enough() -> None:
     rows = [lease(0, A), lease(1, A), lease(2, B)]
-    assert planned(rows, B).ask is None
-    assert planned(rows, A).ask is None
+    assert planned(rows, B).ask == ()
+    assert planned(rows, A).ask == ()
 
 
 def test_workers_do_not_all_run_for_the_same_free_lease() -> None:
@@ -130,7 +144,7 @@ def test_workers_do_not_all_run_for_the_same_free_lease() -> None:
 
 
 @given(
-    shards=st.integers(1, 12),
+    shards=st.integers(1, 24),
     workers=st.integers(1, 5),
     seed=st.integers(0, 10_000),
 )
@@ -143,7 +157,7 @@ def test_workers_that_follow_their_plans_share_evenly_and_come_to_rest(
     names = [f"shardlane/host/{n}/x" for n in range(workers)]
     rows = {f"s{n}": lease(n) for n in range(shards)}
     held: dict[str, set[str]] = {name: set() for name in names}
-    for _ in range(6 * shards + 6):
+    for _ in range(2 * shards + 6):
         seen = list(rows.values())
         plans = {
             name: planned(seen, name, held=frozenset(held[name]), seed=random.random().__hash__())
@@ -154,9 +168,9 @@ def test_workers_that_follow_their_plans_share_evenly_and_come_to_rest(
                 if rows[row.shard_id] == row:
                     rows[row.shard_id] = taken(row, name, 0, None)
                     held[name].add(row.shard_id)
-            ask = plans[name].ask
-            if ask is not None and rows[ask.shard_id] == ask:
-                rows[ask.shard_id] = handed_off(ask, name)
+            for row in plans[name].ask:
+                if rows[row.shard_id] == row:
+                    rows[row.shard_id] = handed_off(row, name)
             for row in plans[name].release:
                 if rows[row.shard_id] == row:
                     rows[row.shard_id] = written(row, GIVEN_UP)

@@ -78,7 +78,7 @@ class Port(InProcessPort):
         if operation == "GetShardIterator":
             self._opened[request["ShardId"]] += 1
         if operation == "GetRecords":
-            request = {**request, "Limit": self.most_records}
+            request = {**request, "Limit": min(request["Limit"], self.most_records)}
         if operation == "ListShards" and self.page_size is not None:
             request = {**request, "MaxResults": self.page_size}
         answer = await super().call(operation, request)
@@ -193,7 +193,7 @@ class Stage:
             if handler is not None:
                 await handler(record)
 
-        self._runs.append((subscription, asyncio.create_task(subscription.run(handle, plan))))
+        self.adopt(subscription, subscription.run(handle, plan))
         return subscription
 
     def start_batches(
@@ -221,8 +221,12 @@ class Stage:
         run = subscription.run_batches(
             handler, size=size, wait_ms=wait_ms, unique_keys=unique_keys, workers=workers
         )
-        self._runs.append((subscription, asyncio.create_task(run)))
+        self.adopt(subscription, run)
         return subscription
+
+    def adopt(self, subscription, run):
+        """Start a run that is stopped with the others when the scene ends."""
+        self._runs.append((subscription, asyncio.create_task(run)))
 
     async def ended(self, subscription: Subscription) -> RunResult:
         """Waits for the end of its run."""

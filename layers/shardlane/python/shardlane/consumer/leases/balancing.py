@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
 
@@ -12,15 +12,21 @@ from shardlane.consumer.leases.model import (
     Lease,
 )
 
+_MIN_REQUESTS_PER_SCAN = 2
+_MAX_SCANS_TO_TARGET = 50
+"""A worker requests its leases gradually, because it cannot see workers that hold none yet. If it
+requested its whole target at once, it would have to pass most of it on when they appear."""
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``take`` these as seen; ask the owner of ``ask`` to hand it over; ``release`` these, which
-    others wait for."""
+    """The writes that follow from one scan of the lease table."""
 
     take: tuple[Lease, ...] = ()
-    ask: Lease | None = None
+    ask: tuple[Lease, ...] = ()
+    """Leases whose owners are asked to hand them over."""
     release: tuple[Lease, ...] = ()
+    """Leases that another worker has requested, and that this worker is not reading."""
 
 
 def plan(
@@ -32,11 +38,11 @@ def plan(
     is_startable: Callable[[Lease], bool],
     random: Random,
 ) -> Plan:
-    """The plan of worker ``me``, which holds the shards ``held``.
+    """Return the plan of the worker ``me``, which holds the shards ``held``.
 
-    Workers are the owners of leases that have not expired, and ``me``; each should have its part
-    of the leases, rounded up. Free, expired and granted leases are taken in random order, so that
-    several workers do not run for the same one; only when there are none is one asked for.
+    The fleet consists of ``me`` and the owners of unexpired leases. Each worker's target is an
+    equal part of the leases, rounded up. Free and expired leases are taken in random order, so that
+    workers rarely compete for the same one. Handovers are requested only when none is left.
     """
     live = [row for row in rows if not row.is_ended]
     loads = Counter(
@@ -59,7 +65,11 @@ def plan(
     take = (*granted, *others[:room])
     # Asked of me between the grant and my TAKE: nothing of it runs here that would release it.
     release = tuple(row for row in live if row.checkpoint_owner == me and row.shard_id not in held)
-    ask = None if take or others else _to_ask(live, len(mine), loads, is_expired, random)
+    if others or not room:
+        return Plan(take, (), release)
+    per_scan = max(_MIN_REQUESTS_PER_SCAN, -(-target // _MAX_SCANS_TO_TARGET))
+    askable = [row for row in live if row.owner in loads and _is_askable(row, is_expired)]
+    ask = _to_ask(askable, loads, len(mine) + len(granted), min(room, per_scan), random)
     return Plan(take, ask, release)
 
 
@@ -74,29 +84,32 @@ def _awaited(row: Lease, me: str, is_expired: Callable[[Lease], bool]) -> bool:
     return row.owner == me and row.checkpoint_owner is not None and not is_expired(row)
 
 
+def _is_askable(row: Lease, is_expired: Callable[[Lease], bool]) -> bool:
+    """Return whether the owner would respond to a request for this lease."""
+    responds = row.owner is not None and row.owner.startswith(OWNER_PREFIX)
+    return responds and row.checkpoint_owner is None and not is_expired(row)
+
+
 def _to_ask(
-    live: list[Lease],
-    mine: int,
-    loads: Counter[str],
-    is_expired: Callable[[Lease], bool],
-    random: Random,
-) -> Lease | None:
-    """A lease of the most loaded owner, if moving one makes the loads more even; never a second
-    one of an owner that is already giving one, and only of owners that answer."""
-    giving = {row.checkpoint_owner for row in live}
-    askable = [
-        (loads[row.owner], row)
-        for row in live
-        if row.owner is not None
-        and row.owner.startswith(OWNER_PREFIX)
-        and row.owner not in giving
-        and row.checkpoint_owner is None
-        and not is_expired(row)
-        and loads[row.owner] >= mine + 2
-    ]
-    most = max((load for load, _ in askable), default=0)
-    candidates = [row for load, row in askable if load == most]
-    return random.choice(candidates) if candidates else None
+    askable: Iterable[Lease], loads: Mapping[str, int], my_load: int, count: int, random: Random
+) -> tuple[Lease, ...]:
+    """Choose up to ``count`` leases, each from the owner that then has the most.
+
+    A requested lease already counts for its next owner, so several workers can ask one owner
+    without taking too much from it.
+    """
+    left = {owner: load for owner, load in loads.items() if load >= my_load + 2}
+    rows = [row for row in askable if row.owner in left]
+    chosen: list[Lease] = []
+    while rows and len(chosen) < count:
+        most = max(left[str(row.owner)] for row in rows)
+        if most < my_load + len(chosen) + 2:
+            break  # The handover would not make the loads more even.
+        row = random.choice([row for row in rows if left[str(row.owner)] == most])
+        rows = [each for each in rows if each is not row]
+        left[str(row.owner)] -= 1
+        chosen.append(row)
+    return tuple(chosen)
 
 
 class LeaseAges:

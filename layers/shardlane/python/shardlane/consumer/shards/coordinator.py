@@ -142,8 +142,8 @@ class LeaseCoordinator:
         self._taking_since_s = inf
         for row in found.release:
             await self._within(self._table.write(row.shard_id, row.counter, self.me, _GIVEN_UP))
-        if found.ask is not None and found.ask.owner is not None and not self._stopping:
-            await self._within(self._table.hand_off(found.ask.shard_id, found.ask.owner, self.me))
+        if found.ask and not self._stopping:
+            await asyncio.gather(*map(self._ask_for, found.ask))
         self._note(next((each for each in answers if isinstance(each, Unknown)), None))
         return len(rows)
 
@@ -192,6 +192,10 @@ class LeaseCoordinator:
         if isinstance(answer, Done):
             self._consume(HeldLease(answer.row, self.me, sent_s, self._timings))
         return answer
+
+    async def _ask_for(self, row: Lease) -> None:
+        assert row.owner is not None
+        await self._within(self._table.hand_off(row.shard_id, row.owner, self.me))
 
     async def _within(self, call: Awaitable[Answer]) -> Answer:
         return await response_within(call, self._timings.answer_s)
