@@ -569,3 +569,21 @@ def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
     assert channel.handled == 6_000
     assert not any(channel.usage().values())
     assert [each.waiting for each in shards] == [0, 0, 0]
+
+
+def test_a_large_reservation_is_not_overtaken_by_small_ones():
+    channel = Timed(read_ahead_bytes=100)
+    first, large, small = reading("A"), reading("B"), reading("C")
+    assert channel.has_room(first, 30)
+    assert not channel.has_room(large, 80)
+    assert not channel.has_room(small, 30)
+    channel.offer(first, [])
+    assert not channel.has_room(first, 30)
+    assert channel.has_room(large, 80)
+
+
+def test_a_small_reservation_overtakes_one_that_waits_for_handlers():
+    channel = Timed(channel_records=1, read_ahead_bytes=100)
+    channel.offer(reading("A"), [raw(n, data=b"x" * 50) for n in range(2)])
+    assert not channel.has_room(reading("B"), 80)
+    assert channel.has_room(reading("C"), 30)

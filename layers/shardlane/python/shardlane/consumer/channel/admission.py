@@ -49,7 +49,8 @@ class Admission:
         """Append records to a shard's backlog and admit as many as fit."""
         self._enlist(shard)
         shard.backlog.extend(records)
-        self.budget.charge(size_bytes)
+        shard.last_read_records, shard.last_record_bytes = len(records), size_bytes // len(records)
+        self.budget.charge(shard, size_bytes)
         if self.lanes.waiting > self.slots:
             self.extend()
             if not shard.backlog or shard.waiting >= self.slots // len(self.turns):
@@ -173,7 +174,7 @@ class Admission:
                 self._enlist(shard)
                 removed = self.lanes.remove(shard)
                 shard.displaced.extendleft(reversed(removed))
-                self.budget.charge(_size_bytes(removed))
+                self.budget.charge(shard, _size_bytes(removed))
 
     def _enlist(self, shard: ShardProgress) -> None:
         if not (shard.backlog or shard.displaced):

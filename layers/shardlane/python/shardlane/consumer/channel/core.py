@@ -90,6 +90,11 @@ class Channel:
                 self._wake_open_batches()
             return False
 
+    def limit_read(self, shard: ShardProgress) -> int:
+        """Return how many records a GetRecords call may request with the room that it reserved."""
+        with self._lock:
+            return self._budget.limit_read(shard)
+
     def offer(
         self, shard: ShardProgress, records: Sequence[ServiceRecord], size_bytes: int
     ) -> None:

@@ -1,66 +1,108 @@
-"""Limits how far the readers of a process run ahead of its handlers."""
+"""Limits how far the readers of a process run ahead of its handlers.
+
+All shards use one budget, ``read_ahead_bytes``. A record that was read is never discarded, so a
+slow or blocked shard must not read what the other shards need:
+
+1. A read reserves the most that it can return, whatever the size of its records. Readers get their
+   reservations in the order in which they asked.
+2. A shard is not read while its backlog exceeds its *share*, which is a part of the unused budget.
+3. Reads are unlimited while half of the budget is unused, as when the handlers keep up. Otherwise,
+   and for a shard whose oldest record is failing, a read asks only for the shard's share.
+"""
 
 from __future__ import annotations
 
 from math import inf
 
 from shardlane.consumer.channel.progress import ShardProgress
-from shardlane.consumer.config import Bounds
+from shardlane.consumer.config import MIB, Bounds
+
+MAX_READ_RECORDS = 10_000
+MAX_READ_BYTES = 10 * MIB
+"""The most that one GetRecords call returns (GetRecords, API Reference)."""
+_SHARED_PART = 0.9
+"""Shares are parts of the budget without one read. The rest allows for records that grow."""
+_MIN_SPARE_BYTES = 4 * MIB
+"""A smaller budget is not shared, because the reads would be too small to keep up with a shard."""
+_MIN_SHARES = 4
+_SMALL_READ_RECORDS = 100
+"""Handlers soon finish this many records, even if they are much larger than the previous ones."""
+_READ_GROWTH = 4
 
 
 class PrefetchBudget:
     """Accounts for backlogs and for reads in flight. Used only under the channel's lock."""
 
     def __init__(self, bounds: Bounds) -> None:
-        self.used_bytes = 0
-        """The payload of all backlogs and displaced records, plus all reservations."""
         self._bounds = bounds
+        spare_bytes = bounds.read_ahead_bytes - MAX_READ_BYTES
+        self._shared_bytes = _SHARED_PART * spare_bytes if spare_bytes >= _MIN_SPARE_BYTES else inf
+        self._backlogs: dict[ShardProgress, int] = {}
+        """The payload of each shard's backlog and displaced records, unless it is 0."""
         self._reserved: dict[ShardProgress, int] = {}
-        self._waiting: dict[ShardProgress, int] = {}
-        """Blocked readers, with the number of bytes that each wants to reserve."""
+        self._expected: dict[ShardProgress, int] = {}
+        """What the GetRecords calls in flight will probably return."""
+        self._backlog_bytes = self._reserved_bytes = self._expected_bytes = 0
+        self._paused: set[ShardProgress] = set()
+        """Shards whose readers wait because of the shard's own records."""
+        self._queue: dict[ShardProgress, int] = {}
+        """Readers that wait for the budget, with the number of bytes that each wants to reserve."""
         self._retry_at_bytes = -inf
-        """When ``used_bytes`` falls to this value, a blocked reservation fits."""
+        """When the backlogs and reservations fall to this size, a queued reservation fits."""
 
     def reserve(self, shard: ShardProgress, size_bytes: int) -> bool:
         """Reserve room for a read. If there is none, the shard is woken when there may be."""
-        self.cancel(shard)
-        if not self._fits(shard, size_bytes):
-            self._waiting[shard] = size_bytes
+        self._paused.discard(shard)
+        if self._must_pause(shard):
+            self.cancel(shard)
+            self._paused.add(shard)
             return False
-        self._reserved[shard] = size_bytes
-        self.used_bytes += size_bytes
-        return True
+        if granted_bytes := self._reserved.pop(shard, 0):  # It keeps its turn for another size.
+            self._reserved_bytes -= granted_bytes
+            self._queue = {shard: size_bytes, **self._queue}
+        self._queue[shard] = size_bytes
+        self._grant(caller=shard)
+        return shard in self._reserved
+
+    def limit_read(self, shard: ShardProgress) -> int:
+        """Return how many records a shard may request with its reservation."""
+        size_bytes, limit = self._reserved.get(shard, 0), MAX_READ_RECORDS
+        held_bytes = self._backlog_bytes + self._expected_bytes + size_bytes
+        has_room = held_bytes <= self._bounds.read_ahead_bytes / 2 and not shard.is_failing
+        if not has_room and self._shared_bytes < inf:
+            limit = self._records_in_share(shard)
+            size_bytes = min(size_bytes, limit * shard.last_record_bytes)
+        self._expected_bytes += size_bytes - self._expected.get(shard, 0)
+        self._expected[shard] = size_bytes
+        return limit
 
     def cancel(self, shard: ShardProgress) -> None:
         """End the shard's reservation, or its wait for one."""
-        self._waiting.pop(shard, None)
-        self.refund(shard, self._reserved.pop(shard, 0))
+        self._paused.discard(shard)
+        self._queue.pop(shard, None)
+        self._reserved_bytes -= self._reserved.pop(shard, 0)
+        self._expected_bytes -= self._expected.pop(shard, 0)
+        if self._queue:
+            self._grant()
 
-    def charge(self, size_bytes: int) -> None:
+    def charge(self, shard: ShardProgress, size_bytes: int) -> None:
         """Account for bytes that entered a backlog."""
-        self.used_bytes += size_bytes
+        self._backlog_bytes += size_bytes
+        if backlog_bytes := self._backlogs.pop(shard, 0) + size_bytes:
+            self._backlogs[shard] = backlog_bytes
 
     def refund(self, shard: ShardProgress, size_bytes: int) -> None:
         """Account for bytes that left a backlog, and wake the readers that can continue."""
-        self.used_bytes -= size_bytes
-        if self.used_bytes <= self._retry_at_bytes:
-            self._retry_at_bytes = -inf
-            candidates = list(self._waiting)
-        elif len(shard.backlog) < self._bounds.read_ahead_records and shard in self._waiting:
-            candidates = [shard]
-        else:
-            return
-        for each in candidates:
-            if self._fits(each, self._waiting[each]):
-                del self._waiting[each]
-                each.wake()
+        self.charge(shard, -size_bytes)
+        if self._backlog_bytes + self._reserved_bytes <= self._retry_at_bytes:
+            self._grant()
+        if shard in self._paused and not self._must_pause(shard):
+            self._paused.remove(shard)
+            shard.wake()
 
     def is_starved(self, shard: ShardProgress) -> bool:
         """Return whether the shard's reader waits for bytes that only handlers can free."""
-        if shard not in self._waiting:
-            return False
-        backlog_bytes = self.used_bytes - sum(self._reserved.values())
-        return backlog_bytes > max(0, self._bounds.read_ahead_bytes - self._waiting[shard])
+        return shard in self._queue and self._backlog_bytes > self._max_used(self._queue[shard])
 
     def wait_reason(self, shard: ShardProgress) -> str:
         """Describe the limit that blocks the shard's reader."""
@@ -68,31 +110,70 @@ class PrefetchBudget:
             return "the key function is failing because of an outage"
         if shard.is_full(self._bounds):
             return "the shard has reached unsettled_records or unsettled_bytes"
-        if len(shard.backlog) >= self._bounds.read_ahead_records:
-            return f"{len(shard.backlog)} records are waiting for a handler"
+        if self._has_enough(shard):
+            return f"{len(shard.backlog) + len(shard.displaced)} records are waiting for a handler"
         return (
-            f"all shards together use {self.used_bytes} bytes of "
+            f"all shards together use {self._backlog_bytes + self._reserved_bytes} bytes of "
             f"read_ahead_bytes={self._bounds.read_ahead_bytes}"
         )
 
     def usage(self) -> dict[str, int]:
-        reserved_bytes = sum(self._reserved.values())
         return {
-            "backlog_bytes": self.used_bytes - reserved_bytes,
-            "reserved_bytes": reserved_bytes,
-            "blocked_readers": len(self._waiting),
+            "backlog_bytes": self._backlog_bytes,
+            "reserved_bytes": self._reserved_bytes,
+            "expected_bytes": self._expected_bytes,
+            "blocked_readers": len(self._paused) + len(self._queue),
         }
 
-    def _fits(self, shard: ShardProgress, size_bytes: int) -> bool:
-        """Check each limit, and arrange for another check when the one that blocks is lifted."""
-        if len(shard.backlog) >= self._bounds.read_ahead_records:
-            return False  # Every admission from the backlog calls refund.
-        if shard.is_full(self._bounds):
-            shard.watched = True
-            return False
-        # An empty budget always allows one read, however large.
-        max_used_bytes = max(0, self._bounds.read_ahead_bytes - size_bytes)
-        if self.used_bytes > max_used_bytes:
+    def _grant(self, caller: ShardProgress | None = None) -> None:
+        """Make the reservations that fit, in order, and wake their readers."""
+        self._retry_at_bytes, granted = -inf, []
+        for shard, size_bytes in self._queue.items():
+            max_used_bytes = self._max_used(size_bytes)
+            if self._backlog_bytes + self._reserved_bytes <= max_used_bytes:
+                self._reserved[shard] = size_bytes
+                self._reserved_bytes += size_bytes
+                granted.append(shard)
+                continue
             self._retry_at_bytes = max(self._retry_at_bytes, max_used_bytes)
-            return False
-        return True
+            if self._backlog_bytes <= max_used_bytes:
+                break  # It fits once the reads in flight end, so smaller ones must not overtake it.
+        for shard in granted:
+            del self._queue[shard]
+            if shard is not caller:
+                shard.wake()
+
+    def _max_used(self, size_bytes: int) -> int:
+        """An empty budget always allows one read, however large."""
+        return max(0, self._bounds.read_ahead_bytes - size_bytes)
+
+    def _must_pause(self, shard: ShardProgress) -> bool:
+        """Check the shard's own limits, and arrange for another check when they are lifted."""
+        if self._has_enough(shard):
+            return True  # Every admission from the backlog calls refund.
+        is_full = shard.is_full(self._bounds)
+        shard.watched |= is_full
+        return is_full
+
+    def _has_enough(self, shard: ShardProgress) -> bool:
+        if len(shard.backlog) >= self._bounds.read_ahead_records:
+            return True
+        return shard in self._backlogs and self._backlogs[shard] >= self._share_bytes()
+
+    def _share_bytes(self) -> float:
+        """Idle shards need no share, so only the shards with a backlog divide the unused bytes."""
+        unused_bytes = self._shared_bytes - self._backlog_bytes - self._expected_bytes
+        return unused_bytes / max(_MIN_SHARES, len(self._backlogs))
+
+    def _records_in_share(self, shard: ShardProgress) -> int:
+        """GetRecords has no limit in bytes, so the shard's previous read predicts the size.
+
+        In case that is wrong, reads start small and grow only while the backlog runs empty.
+        """
+        if not shard.last_read_records:
+            return 1
+        growth = 0.5 if shard.backlog else _READ_GROWTH
+        admissible = self._bounds.unsettled_records - shard.unsettled - len(shard.backlog)
+        wanted = max(_SMALL_READ_RECORDS, min(growth * shard.last_read_records, admissible))
+        fitting = self._share_bytes() / max(1, shard.last_record_bytes)
+        return int(max(1, min(wanted, fitting, MAX_READ_RECORDS)))

@@ -128,6 +128,9 @@ class ShardProgress:
     """Records in the lanes that have not started."""
     unsettled_bytes: int = 0
     """The payload size of ``arrived``."""
+    last_read_records: int = 0
+    last_record_bytes: int = 0
+    """The number and average size of the records in the last read that returned any."""
     paused: bool = False
     """Nothing is admitted, because the next record's key cannot be determined yet."""
     ended: bool = False
@@ -171,6 +174,12 @@ class ShardProgress:
     def repeats(self) -> int:
         """The number of settled records beyond the watermark. It may be read without the lock."""
         return sum(each.state == "settled" for each in self.arrived.copy())
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the watermark waits for a record that has failed or was postponed."""
+        oldest = self.oldest
+        return oldest is not None and bool(oldest.failures or oldest.postponements)
 
     def is_full(self, bounds: Bounds) -> bool:
         return (

@@ -9,6 +9,7 @@ from math import ceil
 from typing import Any
 
 from shardlane.backoff import Backoff
+from shardlane.consumer.channel.prefetch import MAX_READ_BYTES
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable, Refusal, meaning_of
 from shardlane.consumer.shards.lineage import shard_of
 from shardlane.consumer.shards.reader import Service, ShardEnd, ShardMissing, ShardSink, refused
@@ -101,9 +102,6 @@ class Pace:
         self.due_s = max(self.due_s, now_s + wait_s)
 
 
-MAX_RECORDS = 10_000
-MAX_BYTES = 10 * 1024 * 1024
-"""The most that one GetRecords may return (GetRecords, API Reference)."""
 _WRITTEN_PER_S = 1024 * 1024
 """The most that a shard takes (PutRecords, API Reference)."""
 
@@ -128,8 +126,9 @@ class PollingReader:
             while (now_bytes := self._may_bring()) > expected_bytes:  # more after a long wait
                 expected_bytes = now_bytes
                 await self._shard.room(expected_bytes)
+            limit = self._shard.limit_read()
             try:
-                answer = await self._ask()
+                answer = await self._ask(limit)
             except KinesisRefused as refusal:
                 missing = refused(self._shard, refusal)
                 if missing is not None:
@@ -143,17 +142,17 @@ class PollingReader:
                 self._shard.counters.read_errors += 1
                 self._back_off()
             else:
-                end = self._take(answer)
+                end = self._take(answer, limit)
                 del answer  # Its records must be freed as soon as they are handled.
                 if end is not None:
                     return end
 
     def _may_bring(self) -> int:
         """Bytes: what may have been written since the last read."""
-        whole_s = int(min(_now_s() - self._at_tip_s, MAX_BYTES // _WRITTEN_PER_S - 1))
+        whole_s = int(min(_now_s() - self._at_tip_s, MAX_READ_BYTES // _WRITTEN_PER_S - 1))
         return (whole_s + 1) * _WRITTEN_PER_S
 
-    async def _ask(self) -> Mapping[str, Any]:
+    async def _ask(self, limit: int) -> Mapping[str, Any]:
         kinesis = self._service.kinesis
         if self._iterator is None:
             request = {
@@ -169,16 +168,17 @@ class PollingReader:
         request = {
             "StreamARN": self._service.stream_arn,
             "ShardIterator": self._iterator,
-            "Limit": MAX_RECORDS,
+            "Limit": limit,
         }
         return await kinesis.call("GetRecords", request)
 
-    def _take(self, answer: Mapping[str, Any]) -> ShardEnd | None:
+    def _take(self, answer: Mapping[str, Any], limit: int) -> ShardEnd | None:
         records, behind_ms = answer["Records"], answer.get("MillisBehindLatest") or 0
         size_bytes = self._shard.offer(records, behind_ms)
         self._iterator = answer.get("NextShardIterator")
-        self._at_tip_s = float("-inf") if behind_ms else self._asked_s
-        self._pace.answered(size_bytes, self._service.random.random(), at_tip=not behind_ms)
+        at_tip = not behind_ms and len(records) < limit  # Later records may be just as recent.
+        self._at_tip_s = self._asked_s if at_tip else float("-inf")
+        self._pace.answered(size_bytes, self._service.random.random(), at_tip=at_tip)
         self._shard.next_read_planned(self._pace.due_s)
         if self._iterator is not None:
             return None

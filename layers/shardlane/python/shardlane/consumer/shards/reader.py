@@ -95,6 +95,9 @@ class ShardSink(Protocol):
     async def room(self, expected_bytes: int = 0) -> None:
         """Waits until the worker can accept another response of this size."""
 
+    def limit_read(self) -> int:
+        """Returns how many records the response may have. It follows ``room``."""
+
     def offer(self, records: Sequence[Mapping[str, Any]], behind_ms: int) -> int:
         """Accepts the records of a response, advances ``position``, and returns their size."""
 

@@ -126,6 +126,9 @@ class ShardReader:
             await self._changed.wait(self._clock_s() + _RECHECK_ROOM_S)
         self._waiting_for = None
 
+    def limit_read(self) -> int:
+        return self.channel.limit_read(self.reading)
+
     def offer(self, records: Sequence[ServiceRecord], behind_ms: int) -> int:
         """Accept the records of a response, advance ``position``, and return their size."""
         size_bytes = sum(map(len, map(itemgetter("Data"), records)))
