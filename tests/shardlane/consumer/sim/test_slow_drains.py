@@ -2,11 +2,12 @@
 
 import asyncio
 import logging
+from random import Random
 
 import pytest
 
 from shardlane import Backoff, FailurePolicy
-from shardlane.consumer import by_key, workers
+from shardlane.consumer import Source, by_key, workers
 from tests.shardlane.consumer.sim.stage import play
 from tests.shardlane.consumer.sim.test_concurrent_batches import Sink
 from tests.shardlane.consumer.sim.test_shutdown_scenarios import timed_stop
@@ -20,10 +21,10 @@ PLANS = {
 }
 
 
-def start(stage, sink, plan):
+def start(stage, sink, plan, **settings):
     if PLANS[plan] is None:
-        return stage.start(lambda record: sink.handle([record]), workers(8, by_key))
-    return stage.start_batches(sink.handle, **PLANS[plan])
+        return stage.start(lambda record: sink.handle([record]), workers(8, by_key), **settings)
+    return stage.start_batches(sink.handle, **PLANS[plan], **settings)
 
 
 @pytest.mark.parametrize("plan", PLANS)
@@ -135,3 +136,77 @@ async def test_redriven_records_that_do_not_fit_into_a_stop_stay_parked(stage):
     await asyncio.sleep(200)
     sink.assert_complete_and_ordered()
     assert set(sink.effects.values()) == {1}
+
+
+@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize("after_s", [9, 62])
+@pytest.mark.parametrize("ending", ["stop", "handover"])
+def test_a_drain_starts_no_call_that_recent_calls_show_to_be_too_long(plan, after_s, ending):
+    async def scene(stage):
+        random = Random(after_s)
+        sink = Sink(stage, KEYS[:300], 2, lambda: random.uniform(16, 24))
+        first = start(stage, sink, plan, source=Source.polling(5))
+        await asyncio.sleep(after_s)
+        if ending == "stop":
+            assert (await stage.stop(first)).is_clean
+            assert sink.calls == 0
+            return
+        start(stage, sink, plan, source=Source.polling(5))
+        await asyncio.sleep(40)
+        assert len(first.stats().shards) == 1
+        assert (await stage.stop(first)).is_clean
+        assert sink.breaches == []
+
+    play(scene, shards=2)
+
+
+async def test_one_slow_call_does_not_make_the_next_owner_repeat_records(stage):
+    async def handle(record):
+        await asyncio.sleep(22 if record.text() == "a" else 0.1)
+
+    numbers = [stage.put(name, "alice") for name in "abc"] + [stage.put("d", "bob")]
+    running = stage.start(handle, workers(2, by_key))
+    await asyncio.sleep(20)
+    await stage.stop(running)
+    assert [row.checkpoint.value for row in stage.rows.values()] == numbers[-1:]
+
+
+async def test_slow_calls_are_forgotten_after_a_minute(stage):
+    async def handle(record):
+        await asyncio.sleep({"slow": 25, "a": 2}.get(record.text(), 0))
+
+    for key in ("alice", "bob"):
+        stage.put("slow", key)
+    running = stage.start(handle, workers(2, by_key))
+    await asyncio.sleep(90)
+    numbers = [stage.put(name, "alice") for name in "abc"] + [stage.put("d", "bob")]
+    await stage.until(4)
+    await stage.stop(running)
+    assert [row.checkpoint.value for row in stage.rows.values()] == numbers[-1:]
+
+
+@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize("after_s", [27, 32])
+def test_a_redrive_starts_no_call_that_cannot_end_within_a_stop(plan, after_s):
+    def reject(numbers):
+        raise ValueError
+
+    async def scene(stage):
+        sink = Sink(stage, [number % 6 for number in range(30)], call_s=lambda: 0.01)
+        sink.errors_of, policy = reject, policy_of(stage, "park")
+        first = start(stage, sink, plan, on_failure=policy)
+        await asyncio.sleep(20)
+        assert first.stats().counters.parked == 30
+        sink.errors_of, sink.call_s = lambda numbers: {}, lambda: 20
+        redriving = asyncio.create_task(first.redrive([str(key) for key in range(6)]))
+        await asyncio.sleep(after_s)
+        took_s, _ = await timed_stop(stage, first)
+        await redriving
+        assert (took_s <= 20, sink.calls) == (True, 0)
+        sink.call_s = lambda: 0.01
+        start(stage, sink, plan, on_failure=policy, source=Source.polling(5))
+        await asyncio.sleep(200)
+        sink.assert_complete_and_ordered()
+        assert set(sink.effects.values()) == {1}
+
+    play(scene)

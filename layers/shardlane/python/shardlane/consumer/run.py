@@ -42,6 +42,7 @@ from shardlane.consumer.shards.shard_consumer import ShardConsumer
 from shardlane.consumer.shards.shard_sync import ShardSync
 from shardlane.consumer.shards.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
+from shardlane.consumer.supervision.cut_off import CutOffTimer
 from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.consumer.supervision.watchdog import Slot, Watchdog
 from shardlane.consumer.threads import loop_clock
@@ -280,6 +281,7 @@ class Run:
                 read_shard=read,
                 learn_parked_keys=lambda: screening.prepare(consumer.reading),
                 abandon=self._on_lease_lost,
+                long_call_s=lambda: self.watchdog.long_call_s,
                 counters=self.counters,
                 random=random,
                 batch_wait_s=self._plan.wait_s,
@@ -353,7 +355,7 @@ class Run:
             await coordinator.stop()
             return
         redriver, timings = self.parking.redriver, self._timings
-        cut_off = self._loop.call_later(timings.queued_drain_s, redriver.cut_off)
+        cut_off = CutOffTimer(timings, lambda: self.watchdog.long_call_s, redriver.cut_off)
         try:
             await asyncio.gather(coordinator.stop(), redriver.stop(timings.drain_s))
         finally:

@@ -31,7 +31,8 @@ class LeaseTimings:
         checkpoint_s: Minimum interval between checkpoints of a shard.
         listing_s: Interval between ListShards calls, ± 20 %.
         drain_s: How long running handlers have to finish at a handover or shutdown. Queued
-            records start only in its first half.
+            records start only in its first half, and only if recent calls suggest that they will
+            end in time.
 
     Raises:
         SettingsError: A value is out of range, or ``margin_s`` leaves no time to renew the lease.
@@ -71,7 +72,7 @@ class LeaseTimings:
 
     @property
     def queued_drain_s(self) -> float:
-        """How long queued records still start in a drain. Their calls get the rest of it."""
+        """The longest time for which queued records still start in a drain."""
         return self.drain_s / 2
 
     @property

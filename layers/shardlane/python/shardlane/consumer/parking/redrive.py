@@ -82,7 +82,7 @@ class Redriver:
         self._has_key_due_soon = False
         self._wakeup = Signal()
         self._stopped: asyncio.Future[None] = self._loop.create_future()
-        self._stopping = self._leaving = self._closed = False
+        self._stopping = self._is_cut_off = self._leaving = self._closed = False
         self._tasks: set[asyncio.Task[Any]] = set()
         """The tasks that may have holds or the redrive lock to release."""
         self._is_running: Callable[[ShardProgress], bool] = lambda shard: True
@@ -248,7 +248,8 @@ class Redriver:
             await asyncio.wait(self._tasks, timeout=within_s)
 
     def cut_off(self) -> None:
-        """Start none of the records that are already in the channel. They stay parked."""
+        """Start no more records, even if they are already in the channel. They stay parked."""
+        self._is_cut_off = True
         for shard in self._errors:
             self.channel.cut_off(shard)
 
@@ -266,7 +267,7 @@ class Redriver:
         self._abandon()
 
     def _abandon(self) -> None:
-        self._stopping = self._leaving = True
+        self._stopping = self._is_cut_off = self._leaving = True
         for shard in self._errors:
             self.channel.close(shard, lost=True)
 
@@ -368,7 +369,7 @@ class Redriver:
             for each in deliveries:
                 self.assign_keys(each)
             await check_redriven(self.client, records, deliveries)
-            for each in () if self._leaving else deliveries:
+            for each in () if self._is_cut_off else deliveries:
                 if each.key_error is not None:
                     errors[each] = each.key_error
                     break

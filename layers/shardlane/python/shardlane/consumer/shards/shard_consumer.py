@@ -30,6 +30,7 @@ from shardlane.consumer.shards.reader import Read
 from shardlane.consumer.shards.shard_reader import ShardReader
 from shardlane.consumer.shards.shard_sync import ShardSync
 from shardlane.consumer.stats import Counters, ShardStats
+from shardlane.consumer.supervision.cut_off import CutOffTimer
 from shardlane.consumer.threads import Signal
 
 _log = logging.getLogger("shardlane.consumer.shard_consumer")
@@ -71,6 +72,8 @@ class ShardConsumer:
     learn_parked_keys: Callable[[], Awaitable[None]]
     abandon: Callable[[ShardProgress], None]
     """Cancels what can be cancelled of a lost reading."""
+    long_call_s: Callable[[], float]
+    """Returns how long a handler call may be expected to take."""
     counters: Counters
     random: Random
     batch_wait_s: float = 0.0
@@ -86,7 +89,7 @@ class ShardConsumer:
         self._is_over = False
         """Nobody writes any more: what waits for a write would wait for ever."""
         self._drain_until_s: float | None = None
-        self._cut_off: asyncio.TimerHandle | None = None
+        self._cut_off: CutOffTimer | None = None
         self._keeps: Callable[[], bool] = lambda: False
         """Whether the last write must keep the lease, because a call is still running."""
         self._last_checkpoint: Change | None = None
@@ -143,12 +146,12 @@ class ShardConsumer:
     def drain(self) -> None:
         """Stop reading, finish the records up to the last one that started, and release the lease.
 
-        Queued records start only for ``queued_drain_s``, however slow their calls have become.
+        Queued records start only while their calls can be expected to end within ``drain_s``.
         """
         if self._drain_until_s is None:
             self._drain_until_s = self._clock_s() + self._timings.drain_s
-            self._cut_off = asyncio.get_running_loop().call_later(
-                self._timings.queued_drain_s, lambda: self.channel.cut_off(self.reading)
+            self._cut_off = CutOffTimer(
+                self._timings, self.long_call_s, lambda: self.channel.cut_off(self.reading)
             )
             self._reader.stop()
             self.channel.halt(self.reading)

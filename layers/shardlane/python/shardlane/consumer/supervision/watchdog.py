@@ -11,9 +11,11 @@ import contextlib
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from heapq import nlargest
 
 from shardlane.consumer.channel.progress import Delivery
 from shardlane.consumer.supervision.gate import gate_of_loop
@@ -31,6 +33,7 @@ _SLOW_RESPONSE_S = 0.025
 """Five of Python's switch intervals. An event loop that responds later is short of CPU time."""
 _OVERLOADED_S = 1.5
 _MAX_OVERLOADED_S = 5.0
+_RECENT_S = 60.0
 
 
 @dataclass(eq=False, slots=True)
@@ -82,6 +85,10 @@ class Watchdog:
         """The first timeout."""
         self.is_reporting = False
         self.loop_blocked_s = 0.0
+        self.long_call_s = 0.0
+        """The duration of the long calls among the running and recent ones."""
+        self._recent: deque[tuple[float, float]] = deque()
+        """The end and the age of the recent calls that were running in more than one sample."""
         self._clock_s = time.monotonic if self.has_threads else self._loop.time
         tenth_s = (self.timeout_s or SLOW_CALL_S) / 10
         self._interval_s = max(_MIN_INTERVAL_S, min(_MAX_INTERVAL_S, tenth_s))
@@ -161,6 +168,19 @@ class Watchdog:
             elif self.loop_blocked_s <= elapsed_s or not self._is_suspended(slot):
                 call.age_s += elapsed_s  # A blocked loop counts only for the call that blocks it.
             self._calls[slot] = call
+        self._measure_calls([x for x in before.values() if self._calls.get(x.slot) is not x])
+
+    def _measure_calls(self, ended: Sequence[WatchedCall]) -> None:
+        """With several workers, the longest call is ignored, because one outlier is no trend."""
+        recent, now_s = self._recent, self._sampled_s
+        recent.extend((now_s, each.age_s) for each in ended if each.age_s)
+        while recent and recent[0][0] < now_s - _RECENT_S:
+            recent.popleft()
+        ages_s = [0.0, 0.0, *(age_s for _, age_s in recent)]
+        ages_s += [each.age_s for each in self._calls.values()]
+        age_s = nlargest(min(2, len(self.slots)), ages_s)[-1]
+        # On average, a call runs for half an interval before and after the samples that see it.
+        self.long_call_s = age_s + self._interval_s if age_s else 0.0
 
     def _time_out(self, calls: Sequence[WatchedCall]) -> None:
         if self.timeout_s is None:
