@@ -109,6 +109,10 @@ class SimulatedMachine:
     def is_running(self) -> bool:
         return self._task is not None and not self._task.done()
 
+    @property
+    def owner(self) -> str:
+        return self._owner
+
     def start(self) -> None:
         if self.is_running:
             return
@@ -347,6 +351,10 @@ class SimulatedMachine:
         }
         if usage | expected != usage:
             self._services.ledger.breach(f"{self.name} counts {usage} but holds {expected}")
+        displaced_bytes = sum(_size(x) for each in shards for x in each.displaced)
+        is_bounded = not self._setting.fan_out  # Fan-out may exceed it by one event per shard.
+        if is_bounded and usage["backlog_bytes"] - displaced_bytes > Bounds().read_ahead_bytes:
+            self._services.ledger.breach(f"{self.name} has read too far ahead: {usage}")
         for shard in shards:
             actual = sum(map(_size, shard.arrived)), sum(each.shard is shard for each in queued)
             if (shard.unsettled_bytes, shard.waiting) != actual:

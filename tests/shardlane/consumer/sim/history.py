@@ -34,6 +34,8 @@ class Event:
     for_s: float = 0.0
     number: int = 0
     """Which shard is split or merged, how many records a burst has, what a storm breaks."""
+    size_bytes: int = 0
+    """The size to which the records of a burst are padded."""
 
     def __str__(self) -> str:
         parts = [f"{self.at_s:6.2f} s  {self.kind}", self.machine]
@@ -41,6 +43,8 @@ class Event:
             parts.append(f"for {self.for_s:.1f} s")
         if self.number:
             parts.append(f"#{self.number}")
+        if self.size_bytes:
+            parts.append(f"of {self.size_bytes} bytes")
         return " ".join(part for part in parts if part)
 
 
@@ -48,6 +52,7 @@ class Event:
 class Setting:
     """How the fleet is set up."""
 
+    machines: tuple[str, ...] = MACHINES
     shards: int = 2
     keys: int = 6
     key_names: tuple[str, ...] = ()
@@ -80,6 +85,8 @@ class Setting:
     """A timeout ends the run, and its call continues."""
     checks_liveness: bool = False
     """The checks have timers, which would change the ``basic`` histories."""
+    is_large: bool = False
+    """Whether writes have no quota, and the fleet must end with even loads."""
     skew_s: dict[str, float] = field(default_factory=dict)
     """What a machine's wall clock is off by."""
 
@@ -174,6 +181,42 @@ def busy(seed: int) -> History:
         Event(tenant_s + random.uniform(1, 6), *random.choice([("stop", "m1"), ("start", "m2")])),
     ]
     return History(seed, setting, tuple(events), active_s=55.0)
+
+
+def large_fleet(seed: int, scale: int = 1) -> History:
+    """Workers start one after another on a backlog of records that grow, and some of them fail."""
+    random = Random(f"{seed}/fleet")
+    machines = tuple(f"m{number + 1}" for number in range(3 + scale))
+    setting = Setting(
+        machines=machines,
+        shards=random.randint(10, 14) * scale,
+        keys=100 * scale,
+        records=20,
+        fan_out=random.random() < 0.25,
+        interval_s=2.0,
+        plan=random.choice(["keyed", "keyed", "batches"]),
+        workers=8,
+        channel_records=None,
+        failing=random.choice([0.0, 0.03]),
+        slow=0.0,
+        aggregated=0.0,
+        parks=random.random() < 0.3,
+        checks_liveness=True,
+        is_large=True,
+    )
+    events = [
+        Event(0, "speed", for_s=random.choice([0.1, 0.4, 1.0])),
+        Event(0.5, "burst", number=30 * scale),
+        Event(random.choice([0.6, 5]), "burst", number=250 * scale, size_bytes=400_000 // scale),
+        Event(1, "start", machines[0]),
+    ]
+    first_s, interval_s = random.uniform(3, 10), random.choice([0, 1, 10 / scale])
+    events += [Event(first_s + n * interval_s, "start", x) for n, x in enumerate(machines[1:])]
+    for _ in range(random.randint(0, 1 + scale)):
+        at_s, machine = random.uniform(10, 30), random.choice(machines)
+        kind = random.choice(["stop", "stop", "crash", "split"])
+        events += [Event(at_s, kind, machine), Event(at_s + 8, "start", machine)]
+    return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)), active_s=40.0)
 
 
 def _crowded_keys(random: Random, lanes: int) -> tuple[str, ...]:

@@ -11,6 +11,8 @@ from shardlane.consumer.channel.batches import BatchChannel
 DRAINED_WITHIN_S = 25.0
 LONGEST_CALL_S = 5.0
 """After a longer call or a network fault, a drain gets its time again."""
+READ_WITHIN_S = 30.0
+"""A shard without records waits no longer than this for the budget that other shards use."""
 _INTERVAL_S = 1.0
 
 
@@ -22,6 +24,7 @@ class Liveness:
         self._breach, self._is_disturbed = breach, is_disturbed
         self._clock_s = asyncio.get_running_loop().time
         self._draining_since_s = {}
+        self._starved_since_s = {}
         self._excused_until_s = 0.0
         self._overtaken = Counter()
         self._starts_s = deque([-inf, 0.0], maxlen=2)
@@ -34,6 +37,7 @@ class Liveness:
                 self._excused_until_s = max(self._excused_until_s, self._clock_s())
             if self._shards():
                 self._check_drains()
+                self._check_readers(self._subscription._run.channel._budget)
                 await self._check_idle_workers(self._subscription._run.channel)
 
     def note_stop(self):
@@ -81,6 +85,14 @@ class Liveness:
             began_s = min(since_s.get(shard, now_s), since_s.get("stop", now_s))
             if now_s - max(began_s, self._excused_until_s) > DRAINED_WITHIN_S:
                 self._breach(f"{self._name} has drained {shard.shard_id} since {began_s:.1f} s")
+
+    def _check_readers(self, budget):
+        now_s, before = self._clock_s(), self._starved_since_s
+        starved = [x for x in self._shards() if not x.unsettled and budget.is_starved(x)]
+        self._starved_since_s = {shard: before.get(shard, now_s) for shard in starved}
+        for shard, since_s in self._starved_since_s.items():
+            if now_s - max(since_s, self._excused_until_s) > READ_WITHIN_S:
+                self._breach(f"{self._name} has not read {shard.shard_id} since {since_s:.1f} s")
 
     async def _check_idle_workers(self, channel):
         """Admit whatever the limits allow, without waking a worker. That must not reveal work."""

@@ -9,7 +9,7 @@ from tests.shardlane.consumer.sim.history import basic, busy
 from tests.shardlane.consumer.sim.world import play
 from tests.support.shrink import shrunk
 
-MOST_SEEDS = 150
+MOST_SEEDS = 250
 FOUND_BY = {
     "a_child_needs_one_parent": 6,
     "a_create_overwrites": 5,
@@ -19,7 +19,7 @@ FOUND_BY = {
     "an_expired_iterator_reopens_at_latest": 14,
     "an_unknown_parking_did_not_happen": 122,
     "checkpoints_forget_the_place_in_an_aggregate": 1,
-    "checkpoints_without_fencing": 117,
+    "checkpoints_without_fencing": 186,
     "children_at_latest": 2,
     "latest_settled_instead_of_the_prefix": 2,
     "no_bound_on_the_unsettled": 4,

@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.shardlane.consumer.sim.history import basic, drawn
+from tests.shardlane.consumer.sim.history import basic, drawn, large_fleet
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.world import Result, play
 
@@ -23,6 +23,12 @@ def played(seed: int) -> Result:
 def test_random_histories_keep_the_contract(first: int) -> None:
     for seed in range(first, first + BLOCK):
         assert played(seed).breach is None, breach_of(drawn(seed))
+
+
+@pytest.mark.parametrize("seed", [3, 5])
+def test_a_fleet_that_starts_on_large_records_keeps_the_contract_and_becomes_even(seed):
+    breach = breach_of(large_fleet(seed))
+    assert breach is None, breach
 
 
 FOUND = {

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
@@ -17,7 +18,7 @@ from tests.shardlane.consumer.sim.aggregates import aggregated
 from tests.shardlane.consumer.sim.conflicts import lockstep_threads
 from tests.shardlane.consumer.sim.faulty_lot import LOT_OF, Lot
 from tests.shardlane.consumer.sim.fleet import STREAM, Services, SimulatedMachine
-from tests.shardlane.consumer.sim.history import MACHINES, Event, History
+from tests.shardlane.consumer.sim.history import Event, History
 from tests.shardlane.consumer.sim.ledger import Ledger, Put
 from tests.shardlane.consumer.sim.network import CALM, STORMS, Sky
 from tests.shardlane.consumer.sim.seeded_loop import SeededLoop, run_seeded
@@ -26,6 +27,7 @@ PROGRESS_WITHIN_S = 240.0
 """Of virtual time: once nothing breaks any more, a record is settled at least this often (a single
 one may take 14 s, and be interrupted a few times; who dies may hold a parked key for 80 s)."""
 STOPPED_WITHIN_S = 60.0
+EVEN_WITHIN_S = 60
 CREATED_MS = int(EPOCH_MS)
 
 
@@ -64,7 +66,10 @@ class World:
         self._broken = asyncio.Event()
         self._ledger = Ledger(loop.time, keeps_order=self._setting.plan != "pool")
         self._ledger.on_breach = self._broken.set
-        self._model = Kinesis(limits=Limits(creating_streams=None), seed=self._history.seed)
+        limits = Limits(creating_streams=None)
+        if self._setting.is_large:
+            limits = replace(limits, write_bytes_per_s=None, write_records_per_s=None)
+        self._model = Kinesis(limits=limits, seed=self._history.seed)
         self._create_stream()
         table = MemoryLeaseTable()
         table.stream_created_ms = CREATED_MS
@@ -74,7 +79,7 @@ class World:
         )
         self._machines = {
             name: SimulatedMachine(name, self._history.seed, self._setting, services)
-            for name in MACHINES
+            for name in self._setting.machines
         }
         redriving = asyncio.create_task(self._redrive())
         story = asyncio.create_task(self._story())
@@ -95,6 +100,8 @@ class World:
         await self._until(self._history.active_s)
         await producing
         await self._heal()
+        if self._setting.is_large:
+            await self._until_even()
         await self._stop_all()
 
     async def _redrive(self) -> None:
@@ -104,7 +111,7 @@ class World:
             await asyncio.sleep(random.uniform(1.0, 10.0))
             parked = [key.key for key in self._lot.keys(LOT_OF)]
             if parked:
-                self._machines[random.choice(MACHINES)].redrive(parked)
+                self._machines[random.choice(self._setting.machines)].redrive(parked)
 
     async def _until(self, at_s: float) -> None:
         await asyncio.sleep(max(0.0, at_s - self._loop.time()))
@@ -116,7 +123,7 @@ class World:
             self._storm(event)
         elif event.kind == "burst":
             for _ in range(event.number):
-                self._put()
+                self._put(size_bytes=event.size_bytes)
         elif event.kind == "hot":
             for _ in range(event.number):
                 self._put(is_hot=True)
@@ -145,11 +152,12 @@ class World:
         """Nothing breaks any more; somebody is there to do the work."""
         self._sky.weather, self._services.call_s = CALM, 0.0
         # A record can time out once on each machine, and its key is then held again.
-        within_s = PROGRESS_WITHIN_S * (1 + len(MACHINES) * bool(self._setting.handler_timeout_s))
+        machines = self._setting.machines
+        within_s = PROGRESS_WITHIN_S * (1 + len(machines) * bool(self._setting.handler_timeout_s))
         left, deadline_s = -1, 0.0
         while self._ledger.undelivered():
             if not any(machine.is_running for machine in self._machines.values()):
-                self._machines[MACHINES[0]].start()
+                self._machines[machines[0]].start()
             lost = self._ledger.undelivered()
             if len(lost) != left:
                 left, deadline_s = len(lost), self._loop.time() + within_s
@@ -157,6 +165,16 @@ class World:
                 self._ledger.breach(f"{len(lost)} records were never handled: {lost[:3]}")
                 return
             await asyncio.sleep(1.0)
+
+    async def _until_even(self) -> None:
+        for _ in range(EVEN_WITHIN_S):
+            rows = self._services.table.rows.values()
+            held = Counter(row.holder for row in rows if not row.is_ended)
+            loads = [held[each.owner] for each in self._machines.values() if each.is_running]
+            if not loads or (sum(loads) == held.total() and max(loads) - min(loads) <= 1):
+                return
+            await asyncio.sleep(1.0)
+        self._ledger.breach(f"the loads are still {loads} of {held.total()} shards")
 
     async def _stop_all(self) -> None:
         """A stop ends in time, and leaves no lease behind."""
@@ -208,12 +226,12 @@ class World:
             await asyncio.sleep(self._random.uniform(0.2, 1.8) * pause_s)
             self._put()
 
-    def _put(self, *, is_hot: bool = False) -> None:
+    def _put(self, *, is_hot: bool = False, size_bytes: int = 0) -> None:
         keys = self._setting.key_names or [f"key-{x}" for x in range(self._setting.keys)]
         key = keys[0 if is_hot else self._random.randrange(len(keys))]
         inner = 3 if self._random.random() < self._setting.aggregated else 1
         numbers = range(self._numbers, self._numbers + inner)
-        data = str(numbers[0]).encode()
+        data = str(numbers[0]).encode().ljust(size_bytes)
         if inner > 1:
             data = aggregated([(key, str(number).encode()) for number in numbers])
         try:
