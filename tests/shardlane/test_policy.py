@@ -138,11 +138,19 @@ def test_the_environment_names_the_policy(
         ({}, r"FAILURE_POLICY is not set; it must be 'stop', 'park' or 'drop'"),
         (PARK | {"FAILURE_POLICY": "skip"}, r"FAILURE_POLICY must be one of .* got 'skip'"),
         (PARK | {"PARKING_TABLE": ""}, r"PARKING_TABLE must be set"),
+        (PARK | {"MAX_PARKED_KEYS": "0"}, r"MAX_PARKED_KEYS must be an integer .* got 0"),
+        (PARK | {"MAX_PARKED_KEYS": "2,000"}, r"MAX_PARKED_KEYS must be an integer .* got '2,000'"),
     ],
 )
 def test_an_error_names_the_variable(environ: dict[str, str], message: str) -> None:
     with pytest.raises(SettingsError, match=message):
         failure_policy(environ)
+
+
+@pytest.mark.parametrize(("text", "limit"), [(None, None), ("", None), (" 200 ", 200)])
+def test_the_environment_limits_the_lot(text, limit):
+    environ = PARK if text is None else PARK | {"MAX_PARKED_KEYS": text}
+    assert Policies(failure_policy(environ)).lot.max_parked_keys == limit
 
 
 def test_a_mapping_needs_a_default() -> None:

@@ -1,132 +1,305 @@
-"""A record that waits for a large parking lot uses up neither its retries nor its retention."""
+"""The limits on the lot's size hold across processes, and a wait never uses up the retries."""
 
 import threading
 from contextlib import suppress
+from itertools import count, cycle, islice
+from random import Random
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import FailurePolicy, PartialFailure
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure
 from shardlane.handling import parking_limits
-from shardlane.parking.keys import Tries
+from shardlane.parking.keys import Tries, key_hash
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import parked, parked_key
 from tests.support.entries import Context, entry, reported
-from tests.support.faulty_store import hooked
+from tests.support.faulty_store import FaultyStore, hooked
 from tests.support.packed import packed
-from tests.support.parking_function import Deployment
 from tests.support.stepped_clock import SteppedClock
 
 ARRIVAL_S = 1_780_000_000.0
-FIRST_CREDIT = 100
+SMALL_LIMIT = 20
+MAX_RETRIES = 60
 
 
-def fail(record):
-    raise ValueError("broken")
+@pytest.fixture
+def small_limit(monkeypatch):
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", SMALL_LIMIT)
 
 
-def fail_all(records):
-    raise PartialFailure({index: ValueError("broken") for index in range(len(records))})
+class Timeout(Context):
+    def __init__(self, clock, timeout_s):
+        self.clock, self.end_s = clock, clock.now_s + timeout_s
+
+    def get_remaining_time_in_millis(self):
+        return (self.end_s - self.clock.now_s) * 1000
 
 
-def deploy(keys, age_s=0, handler=fail, **settings):
-    store = MemoryParkingStore()
-    for key in (f"old-{number}" for number in range(keys)):
-        gate = parked_key(key, consumer="orders", tries=Tries(30, 0, 10**15))
-        store.park_first(gate, parked(0, key, consumer="orders"))
-    deployment = Deployment(store, clock=SteppedClock(ARRIVAL_S + age_s), **settings)
-    deployment.processor.raise_on_entire_batch_failure = False
-    return deployment, deployment.function(handler)
+class Stream:
+    """The table and the clock that all execution environments share. Only ``good`` keys succeed."""
+
+    def __init__(self, store=None, call_s=0.0):
+        self.store, self.clock = store or MemoryParkingStore(), SteppedClock(ARRIVAL_S)
+        self.call_s, self.committed = call_s, []
+
+    def fill(self, keys, age_s=0):
+        since_ms = round(self.clock.wall_ms() - 1000 * age_s)
+        for key in (f"old-{number}" for number in range(keys)):
+            gate = parked_key(key, consumer="orders", since_ms=since_ms, tries=Tries(30, 0, 10**15))
+            self.store.park_first(gate, parked(0, key, consumer="orders"))
+        self.clock.now_s += 1
+        return self
+
+    @property
+    def parked(self):
+        return self.store.count_keys("orders")
+
+    def handle(self, given):
+        self.clock.now_s += self.call_s
+        if isinstance(given, list):
+            raise PartialFailure({index: ValueError("broken") for index in range(len(given))})
+        if not given.partition_key.startswith("good"):
+            raise ValueError("broken")
+        self.committed.append(given.partition_key)
+
+    def processor(self, limit=None, attempts=None, **settings):
+        lot = ParkingLot(consumer="orders", store=self.store, max_parked_keys=limit)
+        policy = FailurePolicy.park(lot, *([attempts] if attempts else []))
+        processor = KeyedBatchProcessor(
+            on_failure=policy, clock=self.clock, draw=lambda: 0.5, **settings
+        )
+        processor.raise_on_entire_batch_failure, processor.metrics = False, None
+        return processor
+
+    def environment(self, **settings):
+        processor = self.processor(**settings)
+
+        @processor.entrypoint
+        def function(event, context):
+            return process_partial_response(event, self.handle, processor, context)
+
+        return function
+
+    def deliver(self, function, entries, timeout_s=30):
+        return reported(function({"Records": entries}, Timeout(self.clock, timeout_s)))
+
+    def deliveries(self, functions, entries, delay_s, timeout_s=30):
+        """Deliver the entries as a mapping does, and return how often each position came first."""
+        counts, first = {}, 0
+        while first is not None:
+            counts[first] = counts.get(first, 0) + 1
+            assert counts[first] <= MAX_RETRIES
+            first = self.deliver(next(functions), entries[first:], timeout_s)
+            self.clock.now_s += delay_s
+        return counts
 
 
-def deliveries(deployment, function, entries, pause_s):
-    """Deliver the entries as a mapping does, and return how often each position came first."""
-    counts, first = {}, 0
-    while first is not None:
-        counts[first] = counts.get(first, 0) + 1
-        assert counts[first] <= 30
-        first = reported(function({"Records": entries[first:]}, Context()))
-        deployment.clock.now_s += pause_s
-    return counts
+def run_of(size, prefix="bad"):
+    return [entry(position, f"{prefix}-{position}") for position in range(size)]
 
 
-def plain(count):
-    return [entry(position, f"key-{position}") for position in range(count)]
+# --- the limit of 2,000 keys ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_warm", [False, True])
+def test_many_processes_together_stop_at_the_limit(is_warm):
+    stream = Stream()
+    functions = [stream.environment() for _ in range(24)]
+    for function in functions * is_warm:
+        stream.deliver(function, run_of(5, "good"))
+    stream.clock.now_s += 1
+    for shard, function in enumerate(functions):
+        stream.deliver(function, run_of(100, f"bad-{shard}"))
+    assert 2_000 <= stream.parked <= 2_300
+
+
+def test_keys_that_mislead_the_estimate_do_not_make_a_smaller_lot_wait(monkeypatch):
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", 100)
+    monkeypatch.setattr(parking_limits, "SAMPLE_KEYS", 10)
+    keys = (key for key in map(str, count()) if key_hash(key).startswith("0"))
+    stream = Stream()
+    entries = [entry(position, key) for position, key in enumerate(islice(keys, 100))]
+    assert stream.deliver(stream.environment(), entries) is None
+
+
+def test_a_run_of_ten_passes_in_a_new_process_beside_a_recent_large_lot():
+    stream = Stream().fill(5_000)
+    assert stream.deliver(stream.environment(), run_of(10)) is None
+    assert stream.deliver(stream.environment(), run_of(11, "other")) == 0
+    assert stream.parked == 5_010
+
+
+def test_a_repeated_run_of_ten_is_counted_once(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    stream.call_s, function = 0.4, stream.environment()
+    assert len(stream.deliveries(cycle([function]), run_of(10), 0, timeout_s=3)) > 1
+    assert stream.clock.now_s < ARRIVAL_S + 60
+    assert stream.parked == SMALL_LIMIT + 10
+
+
+def test_a_run_of_100_passes_after_a_success_or_beside_old_keys():
+    stream = Stream().fill(5_000, age_s=3_601)
+    assert stream.deliver(stream.environment(), run_of(100)) is None
+    stream, function = (stream := Stream().fill(5_000)), stream.environment()
+    stream.deliver(function, run_of(1, "good"))
+    assert stream.deliver(function, run_of(100)) is None
+
+
+def test_a_record_that_is_two_hours_old_does_not_wait(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    stream.clock.now_s += 2 * 3_600 + 60
+    assert stream.deliver(stream.environment(), run_of(30)) is None
+
+
+def test_a_healthy_record_later_in_the_batch_ends_the_wait(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    entries = [*run_of(15), entry(15, "good")]
+    assert stream.deliver(stream.environment(attempts=1), entries) is None
+    assert stream.committed == ["good"]
+
+
+@pytest.mark.parametrize("batch_size", [1, 3, 10])
+def test_a_bad_release_never_waits_in_small_batches_and_replaced_environments(
+    small_limit, batch_size
+):
+    stream, random = Stream(), Random(batch_size)
+    keys = [f"{'bad' if random.random() < 0.2 else 'good'}-{number}" for number in range(300)]
+    entries, function = [entry(*each) for each in enumerate(keys)], stream.environment()
+    for start in range(0, len(entries), batch_size):
+        function = stream.environment() if random.random() < 0.3 else function
+        assert stream.deliver(function, entries[start : start + batch_size]) is None
+    assert stream.committed == [key for key in keys if key.startswith("good")]
+    assert stream.parked > 2 * SMALL_LIMIT
+
+
+# --- the mapping's retries ------------------------------------------------------------------------
+
+
+def environments(stream, number, **settings):
+    if number is None:
+        return (stream.environment(**settings) for _ in count())
+    return cycle([stream.environment(**settings) for _ in range(number)])
 
 
 @pytest.mark.parametrize(
-    "settings",
-    [{}, {"workers": 8}, {"bulk_size": 100, "handler": fail_all}],
-    ids=["one", "threads", "bulk"],
+    ("number", "delay_s", "timeout_s", "settings"),
+    [
+        (1, 16, 30, {}),
+        (20, 0, 3, {}),
+        (None, 0.25, 900, {}),
+        (3, 0, 3, {"workers": 8}),
+        (3, 0, 3, {"bulk_size": 100}),
+    ],
 )
-def test_the_shard_advances_within_ten_retries(settings):
-    counts = deliveries(*deploy(2_000, **settings), plain(FIRST_CREDIT + 4), pause_s=2)
-    assert max(counts.values()) <= 10
-    # With several workers, it is not certain which four records the first credit leaves.
-    assert sum(count >= 7 for count in counts.values()) == 4
+def test_a_blocked_shard_advances_in_the_sixteenth_delivery(
+    small_limit, number, delay_s, timeout_s, settings
+):
+    stream = Stream().fill(SMALL_LIMIT)
+    functions, entries = environments(stream, number, **settings), run_of(30)
+    for _ in range(16):
+        first = stream.deliver(next(functions), entries, timeout_s)
+        stream.clock.now_s += delay_s
+        if first != 0:
+            break
+    assert first != 0
+    if "workers" not in settings:  # Threads can finish a few records before the run is long.
+        assert (first, stream.parked) == (1, SMALL_LIMIT + 1)
 
 
-def test_an_aggregate_needs_at_most_eight_more_deliveries(monkeypatch):
-    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", 200)
-    data = packed([(f"key-{number}", b"{}") for number in range(120)])
-    small, large = (deliveries(*deploy(keys), [entry(0, "outer", data)], 5)[0] for keys in (0, 200))
-    assert small < large <= small + 8
+@pytest.mark.parametrize("call_s", [0.2, 0.7, 1.2])
+def test_slow_calls_and_a_short_timeout_keep_the_bound(small_limit, call_s):
+    stream = Stream(call_s=call_s).fill(SMALL_LIMIT)
+    counts = stream.deliveries(environments(stream, 1), run_of(13), 0, timeout_s=3)
+    assert 16 <= max(counts.values()) <= 32
+    assert stream.parked == SMALL_LIMIT + 13
 
 
-@pytest.mark.parametrize(("keys", "age_s"), [(1_800, 0), (2_000, 2 * 3_600 + 60)])
-def test_a_smaller_lot_or_an_old_record_keeps_the_usual_pace(keys, age_s):
-    counts = deliveries(*deploy(keys, age_s), plain(2 * FIRST_CREDIT), pause_s=10)
-    assert counts == {0: 1, FIRST_CREDIT: 1}
+@pytest.mark.parametrize("number", [1, None])
+def test_an_aggregate_waits_once_for_both_limits(small_limit, number):
+    stream = Stream().fill(SMALL_LIMIT)
+    data = packed([(f"bad-{part}", b"{}") for part in range(130)])
+    counts = stream.deliveries(environments(stream, number), [entry(0, "outer", data)], 0)
+    assert (counts, stream.parked) == ({0: 16}, SMALL_LIMIT + 130)
 
 
-def test_a_success_restores_the_usual_pace():
-    def handler(record):
-        if record.partition_key != "key-101":
-            fail(record)
-
-    deployment, function = deploy(2_000, handler=handler)
-    assert deliveries(deployment, function, plain(102), pause_s=0) == {0: 1}
+def test_the_wait_for_credit_is_bounded_too():
+    stream = Stream()
+    counts = stream.deliveries(environments(stream, 1, attempts=1), run_of(102), 0)
+    assert counts == {0: 1, 100: 16, 101: 16}
 
 
-@pytest.mark.parametrize("chunk", [1_000, 40])
-def test_a_function_that_raises_instead_of_reporting_advances(chunk):
-    deployment, _ = deploy(2_000)
-    processor, entries = deployment.processor, plain(FIRST_CREDIT + 30)
+@pytest.mark.parametrize("chunk", [1_000, 12])
+def test_a_function_that_raises_instead_of_reporting_advances(small_limit, chunk):
+    stream = Stream().fill(SMALL_LIMIT)
+    processor, entries = stream.processor(), run_of(30)
 
     @processor.entrypoint
     def function(event, context):
         for start in range(0, len(event["Records"]), chunk):
             part = {"Records": event["Records"][start : start + chunk]}
-            if process_partial_response(part, fail, processor, context)["batchItemFailures"]:
+            response = process_partial_response(part, stream.handle, processor, context)
+            if response["batchItemFailures"]:
                 raise RuntimeError("deliver the whole batch again")
 
-    for _ in range(10):
+    for _ in range(24):
         with suppress(RuntimeError):
             function({"Records": entries}, Context())
-        deployment.clock.now_s += 2
-    assert len(deployment.store.keys("orders", 10_000)) == 2_000 + len(entries)
+    assert stream.parked == SMALL_LIMIT + len(entries)
 
 
-def test_a_repeated_batch_advances_while_a_worker_parks_its_first_record_again(monkeypatch):
-    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", FIRST_CREDIT)
-    is_judged, store = threading.Event(), MemoryParkingStore()
+def test_a_repeated_batch_advances_while_a_worker_parks_its_first_record_again(small_limit):
+    is_judged = threading.Event()
 
     def before_request(name):
         if name == "count_keys":
             is_judged.set()
         elif name == "park_behind":
-            assert is_judged.wait(30)
+            assert is_judged.wait(60)
 
-    deployment = Deployment(
-        hooked(store, before_request),
-        lambda lot: FailurePolicy.park(lot, attempts=1),
-        clock=SteppedClock(ARRIVAL_S),
-        workers=2,
-    )
-    function, entries = deployment.function(fail), plain(FIRST_CREDIT + 1)
-    function({"Records": entries[:-1]}, Context())
-    for _ in range(2):
+    stream = Stream(hooked(MemoryParkingStore(), before_request))
+    function, entries = stream.environment(attempts=1, workers=2), run_of(SMALL_LIMIT + 1)
+    stream.deliver(function, entries[:-1])
+    for _ in range(24):
         is_judged.clear()
-        deployment.clock.now_s += 100
-        response = function({"Records": entries[-2:]}, Context())
-    assert reported(response) is None
+        first = stream.deliver(function, entries[-2:])
+    assert first is None
+
+
+# --- max_parked_keys ------------------------------------------------------------------------------
+
+
+def test_a_batch_sees_the_keys_that_other_invocations_park_meanwhile():
+    memory, rivals = MemoryParkingStore(), count()
+
+    def after_request(name):
+        if name == "park_first" and memory.count_keys("orders") < 50:
+            key = f"rival-{next(rivals)}"
+            memory.park_first(parked_key(key, consumer="orders"), parked(0, key, consumer="orders"))
+
+    stream = Stream(hooked(memory, lambda name: None, after_request))
+    assert stream.deliver(stream.environment(limit=50), run_of(60)) == 25
+    assert stream.parked == 50
+
+
+def test_threads_of_one_invocation_do_not_exceed_max_parked_keys():
+    has_failed = threading.Barrier(8)
+
+    class Together(Stream):
+        def handle(self, given):
+            has_failed.wait(60)
+            super().handle(given)
+
+    def yield_to_other_threads(name):
+        threading.Event().wait(0.001)
+
+    stream = Together(hooked(MemoryParkingStore(), yield_to_other_threads))
+    assert stream.deliver(stream.environment(limit=3, attempts=1, workers=8), run_of(8)) is not None
+    assert stream.parked == 3
+
+
+def test_max_parked_keys_adds_no_request_to_a_healthy_batch():
+    table = FaultyStore()
+    stream = Stream(table.store)
+    assert stream.deliver(stream.environment(limit=200), run_of(100, "good")) is None
+    assert table.calls == ["keys"]

@@ -2,35 +2,27 @@
 
 import pytest
 
-from shardlane import BadRecord, FailurePolicy, HandlerTimeout, Park
+from shardlane import BadRecord, FailurePolicy, HandlerTimeout, Park, ParkingLot
 from shardlane.handling import parking_limits
-from shardlane.parking.keys import Tries
 from tests.shardlane.behavior.consumers import Sink
-from tests.shardlane.parking.lots import parked, parked_key
 
-LARGE, FIRST_CREDIT, COUNT = 20, 100, 130
-NEVER = Tries(30, 0, 10**15)
+LARGE, COUNT = 20, 40
 
 
 @pytest.fixture(autouse=True)
 def smaller_limit(monkeypatch):
-    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", FIRST_CREDIT + LARGE)
+    monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", LARGE)
 
 
 async def new_keys(consumer, error, seconds, **policy):
-    for key in (f"old-{number}" for number in range(LARGE)):
-        fields = {"consumer": "app", "data": b'{"n": -1}'}
-        consumer.store.park_first(
-            parked_key(key, consumer="app", tries=NEVER), parked(0, key, **fields)
-        )
     sink = Sink(dict.fromkeys(range(COUNT), error))
     await consumer.run(sink, seconds, on_failure=FailurePolicy.park(consumer.lot, 1, **policy))
-    return len(consumer.parked) - LARGE
+    return len(consumer.parked)
 
 
 async def test_records_wait_in_the_stream_and_are_handled_after_the_fix(consumer, caplog):
     consumer.put_each(range(COUNT))
-    assert FIRST_CREDIT < await new_keys(consumer, ValueError, 115) <= FIRST_CREDIT + 3
+    assert LARGE < await new_keys(consumer, ValueError, 400) <= LARGE + 5
     assert "max_new_keys" in caplog.text
     assert caplog.text.count("every record fails with ValueError") == 1
     assert "is_outage" in caplog.text
@@ -52,4 +44,14 @@ async def test_max_new_keys_sets_the_pace(consumer):
 
 async def test_an_aggregate_waits_only_once(consumer):
     consumer.put_aggregate(range(COUNT))
-    assert await new_keys(consumer, ValueError, 130) == COUNT
+    assert await new_keys(consumer, ValueError, 400) == COUNT
+
+
+async def test_max_parked_keys_holds_however_long_a_record_waits(consumer):
+    consumer.put_each(range(8))
+    consumer.lot = ParkingLot(consumer="app", store=consumer.store, max_parked_keys=5)
+    sink = Sink(dict.fromkeys(range(8), ValueError))
+    await consumer.run(sink, 400, on_failure=FailurePolicy.park(consumer.lot))
+    assert len(consumer.parked) == 5
+    await consumer.run(sink := Sink(), 600, on_failure=FailurePolicy.park(consumer.lot))
+    assert sorted(sink.committed) == list(range(8))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from shardlane.errors import SettingsError
 from shardlane.outage import Outage, OutagePredicate
 from shardlane.policy import FailurePolicy, OnFailure, Policies
-from shardlane.support.validation import check_choice
+from shardlane.support.validation import check_choice, check_integer
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import ParkingLot
@@ -31,7 +31,8 @@ def failure_policy(
 
     Args:
         environ: The environment. ``FAILURE_POLICY`` must be ``stop``, ``park`` or ``drop``.
-            ``park`` also requires ``PARKING_TABLE`` and ``PARKING_CONSUMER``.
+            ``park`` also requires ``PARKING_TABLE`` and ``PARKING_CONSUMER``. The optional
+            ``MAX_PARKED_KEYS`` sets the lot's ``max_parked_keys``.
         is_outage: Classifies errors, as in ``FailurePolicy``.
 
     Returns:
@@ -78,4 +79,15 @@ def lot_of(environ: Mapping[str, str]) -> ParkingLot | None:
     from shardlane.parking.lot import ParkingLot
 
     table, consumer = environ.get("PARKING_TABLE"), environ.get("PARKING_CONSUMER")
-    return ParkingLot(table=table, consumer=consumer) if table and consumer else None
+    if not (table and consumer):
+        return None
+    return ParkingLot(table=table, consumer=consumer, max_parked_keys=max_parked_keys_of(environ))
+
+
+def max_parked_keys_of(environ: Mapping[str, str]) -> int | None:
+    """Return the value of ``MAX_PARKED_KEYS``, or None if it is unset or empty."""
+    text = environ.get("MAX_PARKED_KEYS", "").strip()
+    if not text:
+        return None
+    is_number = text.isdecimal() and len(text) < 20
+    return check_integer("MAX_PARKED_KEYS", int(text) if is_number else text, 1)

@@ -13,7 +13,6 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
-from typing import Any
 
 SUCCESS = 100
 """What one handled record earns, and what one failure costs if it looks like an outage."""
@@ -22,8 +21,8 @@ MAX_BALANCE = 5 * SUCCESS
 FIRST_INTERVAL_S = 10.0
 MAX_INTERVAL_S = 90.0
 """Two execution environments that alternate on one shard still park under 100 keys per hour."""
-MAX_BLOCKED_DELIVERIES = 8
-"""However quickly Lambda retries, a record that waits for a large lot uses up only this many."""
+MAX_SHORT_RUN = 10
+"""This many bad records in a row do not suggest that the handler is broken."""
 MAX_TRACKED_RECORDS = 10_000
 
 
@@ -35,6 +34,9 @@ class Credit:
         self._lock = threading.Lock()
         self.successes = 0
         """The number of records that this process has handled."""
+        self.succeeded_s = -math.inf
+        """When it last handled one."""
+        self._failing: set[Hashable] = set()
         self._earned = SUCCESS
         self._granted = 0
         """Credit that came from time."""
@@ -42,9 +44,6 @@ class Credit:
         self._next_grant_s: float | None = None
         self._retrying: OrderedDict[Hashable, None] = OrderedDict()
         self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
-        self._blocked: OrderedDict[str, tuple[float, int]] = OrderedDict()
-        """Since when, and for how many deliveries, each record has waited for a large lot."""
-        self._has_inherited = False
 
     def handled(self, count: int) -> None:
         """Add the credit for records that were handled since the last call."""
@@ -52,10 +51,23 @@ class Credit:
             return
         with self._lock:
             self.successes += count
+            self.succeeded_s = self.now_s()
+            self._failing.clear()
             self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
             self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
             for _ in range(min(count, len(self._retrying))):
                 _remember(self._prepaid, self._retrying.popitem()[0])
+
+    def failed(self, record_id: Hashable) -> None:
+        """Note a failure that a broken handler could have caused."""
+        with self._lock:
+            if len(self._failing) <= MAX_SHORT_RUN:
+                self._failing.add(record_id)
+
+    @property
+    def is_in_long_run(self) -> bool:
+        """Whether more than ``MAX_SHORT_RUN`` records have failed that way since a success."""
+        return len(self._failing) > MAX_SHORT_RUN
 
     def retrying(self, record_id: Hashable) -> None:
         """Note the first outage-like failure of a record that will be attempted again.
@@ -86,27 +98,12 @@ class Credit:
         """Continue with the balance of a process that ended, unless this one has earned its own."""
         with self._lock:
             if not self.successes and balance < self._earned:
-                self._earned, self._has_inherited = balance, True
+                self._earned = balance
 
     def is_short(self, *, outage: bool) -> bool:
         """Return whether another success is needed to pay for such a failure."""
         with self._lock:
             return self._earned < (SUCCESS if outage else BAD_RECORD_COST)
-
-    def has_waited(self, sequence_number: str, *, is_new_delivery: bool) -> bool:
-        """Note that a Kinesis record blocks its shard because the lot is large, and return whether
-        it has done so for as long as it would in an outage.
-
-        The first wait after ``inherit`` is over. The process that ended may have measured most of
-        it, and the hangs of other records could otherwise restart it indefinitely.
-        """
-        with self._lock:
-            now_s = self.now_s()
-            start_s, self._has_inherited = -math.inf if self._has_inherited else now_s, False
-            since_s, deliveries = self._blocked.get(sequence_number, (start_s, 0))
-            deliveries += is_new_delivery
-            _remember(self._blocked, sequence_number, (since_s, deliveries))
-            return now_s >= since_s + MAX_INTERVAL_S or deliveries >= MAX_BLOCKED_DELIVERIES
 
     def spend(self, record_id: Hashable, *, outage: bool, reversible: bool) -> bool:
         """Pay for parking a key (``reversible``) or dropping a record, if the credit suffices."""
@@ -133,7 +130,7 @@ class Credit:
             return True
 
 
-def _remember(records: OrderedDict[Any, Any], record_id: Hashable, value: object = None) -> None:
-    records[record_id] = value
+def _remember(records: OrderedDict[Hashable, None], record_id: Hashable) -> None:
+    records[record_id] = None
     if len(records) > MAX_TRACKED_RECORDS:
         records.popitem(last=False)

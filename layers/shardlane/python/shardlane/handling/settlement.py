@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Protocol
 
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
+from shardlane.handling.blockers import Blocker
 from shardlane.handling.credit import Credit
-from shardlane.handling.parking_limits import Candidate, ParkingLimits
+from shardlane.handling.parking_limits import Candidate, ParkingLimits, is_unexplained
 from shardlane.handling.parking_limits import record_id as record_id
 from shardlane.handling.rules import DRAIN_FACTOR, DropLimit
 from shardlane.policy import Action, Policies, Verdict
@@ -75,6 +76,11 @@ class Settlement:
         self._drops = drops or DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
         self._limits = ParkingLimits(policies, credit, window_s)
+        is_capped = policies.lot is not None and policies.lot.max_parked_keys is not None
+        self._admission: AbstractContextManager[object] = (
+            threading.Lock() if is_capped else nullcontext()
+        )
+        """Makes each count for ``max_parked_keys`` include the keys that other threads admitted."""
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
         self.has_replays = False
@@ -138,9 +144,10 @@ class Settlement:
         # A stale count must never lose a record, so it is parked even under a policy that drops.
         error = ProcessCrashed()
         verdict = Verdict(Action.PARK, self.policies.reason(error))
-        verdict = self._within_limits(record, error, verdict, record.sequence_number)
-        if verdict.action is Action.PARK:
-            verdict = self._park(record, verdict, crashes, "", hold_ms, holder)
+        with self._admission:
+            verdict = self._within_limits(record, error, verdict, Blocker(record.sequence_number))
+            if verdict.action is Action.PARK:
+                verdict = self._park(record, verdict, crashes, "", hold_ms, holder)
         # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
         self.end_attempt(record)
         return verdict
@@ -169,7 +176,7 @@ class Settlement:
         hold_ms: float = 0,
         holder: str = "",
         batch_keys: int = 0,
-        blocker: str | None = None,
+        blocker: Blocker | None = None,
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
         the verdict. ``last`` means that there is no time for another attempt. ``batch_keys`` is
@@ -181,19 +188,23 @@ class Settlement:
         A record that cannot get its named hold is deferred to the next delivery.
         """
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
+        if is_unexplained(error, verdict.outage):
+            self.credit.failed(record_id(record))
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
                 self.credit.retrying(record_id(record))
-        elif verdict.action is Action.PARK:
-            verdict = self._within_limits(record, error, verdict, blocker)
         elif verdict.action is Action.DROP:
             cause = self._drops.objection(record_id(record), record.order_key, error, batch_keys)
             if cause:
                 return _kept(verdict, f"Not dropped: {cause}")._replace(needs_successes=True)
         if verdict.action is not Action.PARK:
             return verdict
-        traceback = self.policies.traceback(error, first_error)
-        return self._park(record, verdict, attempts, traceback, hold_ms, holder)
+        with self._admission:
+            verdict = self._within_limits(record, error, verdict, blocker)
+            if verdict.action is not Action.PARK:
+                return verdict
+            traceback = self.policies.traceback(error, first_error)
+            return self._park(record, verdict, attempts, traceback, hold_ms, holder)
 
     def batch_holds(self) -> dict[str, ParkedKey]:
         """Return the keys with a batch's hold that ``look_up`` has seen or were parked here."""
@@ -212,18 +223,13 @@ class Settlement:
         return self._limits.unrecognized_class
 
     def _within_limits(
-        self, record: Record, error: Exception, verdict: Verdict, blocker: str | None
+        self, record: Record, error: Exception, verdict: Verdict, blocker: Blocker | None
     ) -> Verdict:
         """Return the verdict to park, or ``STOP`` if a limit forbids it."""
         assert self.lot is not None  # A policy that parks has a lot.
         candidate = Candidate(record, error, verdict.outage, blocker)
-        cause = self._limits.objection(candidate, self.lot.clock.wall_ms(), self._count_keys)
+        cause = self._limits.objection(candidate, self.lot)
         return _kept(verdict, f"Not parked: {cause}") if cause else verdict
-
-    def _count_keys(self, limit: int) -> int:
-        assert self.lot is not None
-        count = self.parked_count
-        return self.lot.count_keys(limit) if count is None else count
 
     def _park(
         self,

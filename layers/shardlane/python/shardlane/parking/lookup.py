@@ -41,6 +41,14 @@ class Lookup:
             return None
         return min(key.since_ms for key in self.keys.values())
 
+    def estimate_since(self, since_ms: float) -> float:
+        """Estimate from the lot's first page how many keys were parked after this time."""
+        keys = self.keys.values()
+        count = sum(key.since_ms > since_ms for key in keys)
+        if not self.truncated:
+            return count
+        return count + estimate_remaining(count, next(reversed(keys)).key_hash)
+
 
 def estimate_remaining(listed: int, last_hash: str) -> float:
     """Estimate how many parked keys follow the first ``listed`` ones."""

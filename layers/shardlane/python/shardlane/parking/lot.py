@@ -69,7 +69,8 @@ class ParkingLot:
             functions that share a name would park each other's keys.
         table: The name or ARN of a DynamoDB table with the string keys ``pk`` and ``sk``.
         max_parked_keys: While this many keys are parked, a failing record of another key blocks
-            its shard instead of being parked. By default there is no limit.
+            its shard instead of being parked, and uses the mapping's retries as under ``stop``.
+            Each concurrent invocation can exceed the limit by one key. By default there is none.
         store: A store to use instead of ``table``, such as a ``MemoryParkingStore``.
 
     Raises:
@@ -278,6 +279,12 @@ class OpenLot:
 
     def clear_attempts(self, record: Record) -> None:
         self.call(self.store.clear_attempts, *self._attempt_id(record))
+
+    def count_refusal(self, shard: str, sequence_number: str) -> int:
+        """Count a delivery that a limit has blocked at this record, and return the total. The
+        count is never deleted, because only Lambda knows when the shard has advanced."""
+        counter = self.consumer, key_hash(shard), f"blocked#{sequence_number}"
+        return self.call(self.store.count_attempt, *counter, new_token())
 
     def park_first(
         self,

@@ -11,6 +11,7 @@ from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock
 from shardlane.errors import ParkingError, ProcessCrashed
+from shardlane.handling.blockers import Blocker
 from shardlane.handling.settlement import Settlement, is_late
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
@@ -141,8 +142,8 @@ class BatchParking:
             return False
         return all(each.key != key for each in lot.held)
 
-    def _blocker(self, position: int) -> str | None:
-        """Name the place at which the shard waits, if it cannot advance without this record.
+    def _blocker(self, position: int) -> Blocker | None:
+        """Return where the shard waits, if it cannot advance without this record.
 
         Normally that is the delivery's first Kinesis record. If the function raises instead of
         reporting a partial result, the same batch returns although that record is settled, so the
@@ -152,11 +153,11 @@ class BatchParking:
         start = budget.invocation.lowest_number
         if int(records.sequence_numbers[0]) == start:
             if position < records.first_end:
-                return str(start)
+                return Blocker(str(start))
             # Another worker may still be parking the first record behind its key.
             if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
                 return None
-        return None if budget.shared.unsettled else f"after {start}"
+        return None if budget.shared.unsettled else Blocker(str(start), is_first=False)
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet

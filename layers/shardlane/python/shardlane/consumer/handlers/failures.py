@@ -21,6 +21,7 @@ from shardlane.consumer.parking.parts import ParkingParts
 from shardlane.consumer.parking.timeouts import HOLD_MS
 from shardlane.consumer.stats import Counters
 from shardlane.errors import ParkingError, StoreUnavailable
+from shardlane.handling.blockers import Blocker
 from shardlane.handling.credit import Credit
 from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
 from shardlane.handling.rules import OVERTAKEN_WARNING, PartialResult
@@ -227,6 +228,7 @@ class Failures:
         """Return the verdict on a failure. With ``PARK``, the record is already in the lot."""
         drops = self.policies.of(error).action is Action.DROP
         oldest, number = delivery.shard.oldest, delivery.sequence_number
+        is_oldest = oldest is None or oldest.sequence_number == number
         finish = partial(
             self._settlement.finish,
             snapshot(delivery),
@@ -234,7 +236,7 @@ class Failures:
             delivery.failures,
             first_error=delivery.first_error,
             batch_keys=self._count_keys(delivery.shard) if drops else 0,
-            blocker=number if oldest is None or oldest.sequence_number == number else None,
+            blocker=Blocker(number) if is_oldest else None,
         )
         if self._parking is None:
             return finish()
