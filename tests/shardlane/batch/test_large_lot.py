@@ -66,8 +66,9 @@ class Stream:
     def processor(self, limit=None, attempts=None, **settings):
         lot = ParkingLot(consumer="orders", store=self.store, max_parked_keys=limit)
         policy = FailurePolicy.park(lot, *([attempts] if attempts else []))
+        draw = 0.0 if "workers" in settings else 0.5  # Threads do not advance the stepped clock.
         processor = KeyedBatchProcessor(
-            on_failure=policy, clock=self.clock, draw=lambda: 0.5, **settings
+            on_failure=policy, clock=self.clock, draw=lambda: draw, **settings
         )
         processor.raise_on_entire_batch_failure, processor.metrics = False, None
         return processor
@@ -152,11 +153,11 @@ def test_a_record_that_is_two_hours_old_does_not_wait(small_limit):
     assert stream.deliver(stream.environment(), run_of(30)) is None
 
 
-def test_a_healthy_record_later_in_the_batch_ends_the_wait(small_limit):
+def test_healthy_records_later_in_the_batch_end_the_wait(small_limit):
     stream = Stream().fill(SMALL_LIMIT)
-    entries = [*run_of(15), entry(15, "good")]
+    entries = run_of(15) + run_of(30, "good")[15:]
     assert stream.deliver(stream.environment(attempts=1), entries) is None
-    assert stream.committed == ["good"]
+    assert len(set(stream.committed)) == len(stream.committed) == 15
 
 
 @pytest.mark.parametrize("batch_size", [1, 3, 10])
