@@ -198,6 +198,11 @@ def test_an_alarm_that_fired_comes_first_and_shows_when(tmp_path, values, tile):
     assert page.index(f"late <b>{tile}") < page.index("quiet <b>OK</b></li>")
 
 
+def test_axis_labels_of_small_values_keep_their_decimals(tmp_path):
+    page = rendered(tmp_path, dashboard(graph([*AGE, MOST])), recorded([0.02], [0.05]))
+    assert ">0.015</text>" in page
+
+
 def test_the_page_is_well_formed_and_text_is_markdown_without_raw_html(tmp_path: Path) -> None:
     text = {"type": "text", "properties": {"markdown": "## Late?\n<script>alert(1)</script>"}}
     nothing = ["Own", "Nothing", {"yAxis": "right"}]

@@ -190,6 +190,7 @@ def _graph(
                 [*values.values()],
                 color=stroke.colour.stand_in,
                 lw=1.7,
+                clip_on=False,  # The axis would cut a line at zero in half.
                 marker=".",
                 ms=6 if metrics.minutes <= 30 else 2.5,
             )

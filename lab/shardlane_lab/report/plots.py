@@ -162,11 +162,15 @@ def svg(figure: Figure, name: str, label: str) -> str:
     # Remove the generic IDs. The others are unique and are referenced.
     text = re.sub(r' id="[a-zA-Z.0-9]+_\d+"', "", text)
     text = re.sub(r"font-family: [^;\"]+;? ?|font: ([\d.]+px) [^;\"]+", _font_size, text)
-    text = re.sub(r"\d+\.\d{3,}", lambda number: f"{float(number[0]):.1f}", text)
+    text = re.sub(r"<[^>]*>", _round_coordinates, text)
     text = re.sub(r"M (\S+ \S+) \nL \1 \n", r"M\1h0", text).replace("xlink:href", "href")
     for each in COLOURS:
         text = text.replace(each.stand_in, f"var({each.variable})")
     return f'<svg {view[0]} role="img" aria-label="{escape(label)}" class="plot">{text.strip()}'
+
+
+def _round_coordinates(tag: re.Match[str]) -> str:
+    return re.sub(r"\d+\.\d{3,}", lambda number: f"{float(number[0]):.1f}", tag[0])
 
 
 def _font_size(found: re.Match[str]) -> str:
