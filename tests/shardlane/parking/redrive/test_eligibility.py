@@ -4,8 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from shardlane.parking.keys import DAY_MS, MINUTE_MS, UNTRIED, ParkedKey, Tries
-from shardlane.parking.redrive.eligibility import Attempt, Recovered, attempt_for, may_drain
+from shardlane.parking.keys import DAY_MS, MINUTE_MS, SKEW_MS, UNTRIED, ParkedKey, Tries
+from shardlane.parking.redrive.eligibility import (
+    Attempt,
+    Recovered,
+    attempt_for,
+    may_drain,
+    warns_of_delay,
+)
 from shardlane.parking.redrive.scope import KeyScope
 
 NOW = 100 * DAY_MS
@@ -66,12 +72,15 @@ def test_attempt_for_a_key(key, scope, evidence, expected):
     assert attempt_for(key, NOW, scope, evidence) is expected
 
 
+ONCE = Tries(1, NOW - MINUTE_MS, NOW)
 DRAINS = {
     "flowing": (failed(5, flowing=True), True, True),
-    "due": (failed(16), True, False),
-    "waiting": (failed(5), False, False),
+    "never redriven": (failed(0, tries=UNTRIED), True, False),
+    "due after one failure": (failed(1, tries=ONCE), True, False),
+    "due after two failures": (failed(2, tries=Tries(2, 1, NOW)), False, False),
+    "waiting": (failed(0, tries=Tries(1, NOW, NOW + MINUTE_MS)), False, False),
     "just parked": (failed(0, tries=UNTRIED, since_ms=NOW - 5_000), False, False),
-    "crashed": (failed(16, reason=CRASHED), False, False),
+    "crashed": (failed(1, tries=ONCE, reason=CRASHED), False, False),
     "held": (failed(16, holder="a1", flowing=True), False, False),
 }
 
@@ -80,3 +89,29 @@ DRAINS = {
 def test_whether_a_batch_redrives_a_key(key, if_due, otherwise):
     assert may_drain(key, NOW, if_due=True) is if_due
     assert may_drain(key, NOW, if_due=False) is otherwise
+
+
+def held(seconds_ago, holder="a1", **fields):
+    """Return a key that a function with a timeout of 30 seconds has acquired."""
+    until_ms = NOW + 30_000 + SKEW_MS - 1000 * seconds_ago
+    return failed(0, holder=holder, hold_until_ms=until_ms, **fields)
+
+
+SLOW = failed(0, tries=Tries.after_delaying_batch(NOW - 5 * MINUTE_MS))
+WARNINGS = {
+    "never redriven": (failed(0, tries=UNTRIED), False),
+    "failed twice": (failed(0, tries=failed(1, tries=ONCE).after_failure(NOW)), False),
+    "delayed a batch": (SLOW, True),
+    "delayed a batch and is tried again": (held(1, tries=SLOW.one_more(NOW)), False),
+    "delayed a batch and failed again": (failed(0, tries=SLOW.after_failure(NOW)), False),
+    "redrive is running": (held(10), False),
+    "redrive has timed out": (held(30), True),
+    "hold has expired": (held(600), True),
+    "parked because it crashed": (held(30, reason=CRASHED), False),
+    "held by a batch": (held(30, holder="batch#1"), False),
+}
+
+
+@pytest.mark.parametrize(("key", "expected"), WARNINGS.values(), ids=WARNINGS)
+def test_whether_a_key_keeps_batches_from_redriving_due_keys(key, expected):
+    assert warns_of_delay(key, NOW, 30_000) is expected

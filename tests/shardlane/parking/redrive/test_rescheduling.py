@@ -39,6 +39,7 @@ FIRST_WAIT = waits(1, 1, NOW)
 SHORT_WAIT = NextAttempt(parked_key().spread(FIRST_WAIT.tries), is_due_soon=True)
 CONTINUES = NextAttempt(Tries(0, NOW, NOW), flowing=True)
 OUTAGE, OTHERS, DRAIN = {"is_outage": True}, {"others_succeed": True}, {"is_drain": True}
+SLOW = {"is_slow": True}
 FAILURES = {
     "first failure": (turn(UNTRIED), {}, FIRST_WAIT),
     "fourth failure": (turn(), {}, waits(8, 4)),
@@ -69,6 +70,14 @@ FAILURES = {
     "due key after a batch": (turn(), DRAIN, UNCHANGED),
     "due key after a batch and a handled record": (turn(handled=1), DRAIN, FIRST_WAIT),
     "flowing key after a batch": (turn(flowed_s_ago=1), DRAIN, waits(1, 1, NOW - 1_000)),
+    "slow key": (turn(UNTRIED), SLOW | OUTAGE, waits(1, 2, NOW)),
+    "slow key that has failed before": (turn(), SLOW, waits(8, 4)),
+    "slow run in which others succeed": (turn(UNTRIED), SLOW | OUTAGE | OTHERS, SHORT_WAIT),
+    "slow probe": (turn(attempt=Attempt.PROBE), SLOW, UNCHANGED),
+    "slow key after a batch": (turn(UNTRIED), DRAIN | SLOW | OUTAGE | OTHERS, waits(0, 2, NOW)),
+    "slow key that has failed once": (turn(Tries(1, FIRST, NOW)), DRAIN | SLOW, waits(0, 2, NOW)),
+    "slow key after a handled record": (turn(handled=1), DRAIN | SLOW, FIRST_WAIT),
+    "slow outage after a handled record": (turn(handled=1), DRAIN | SLOW | OUTAGE, CONTINUES),
 }
 
 

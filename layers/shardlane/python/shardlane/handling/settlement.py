@@ -212,6 +212,11 @@ class Settlement:
         created = () if self.lot is None else self.lot.held
         return {key.key: key for key in (*seen, *created) if key.holder and key.has_batch_hold}
 
+    @property
+    def found_keys(self) -> Iterable[ParkedKey]:
+        """Every parked key that ``look_up`` has seen, including keys that are not in the batch."""
+        return () if self._found is None else self._found.keys.values()
+
     def seen_keys(self, names: Iterable[str]) -> list[ParkedKey]:
         """Return those of these keys that ``look_up`` has found parked."""
         seen = {} if self._found is None else self._found.keys

@@ -19,6 +19,8 @@ BUSY_KEY_WAIT_MS = MINUTE_MS
 MAX_SPREAD_MS = 40_000
 """The first wait after an outage error is up to this much shorter than a minute."""
 MAX_HINT_LEVEL = 6
+MAX_BATCH_TRIES = 2
+"""After this many failed redrives, batches leave a key to the schedule."""
 SKEW_MS = 60_000
 """A hold outlasts its work by this margin, because another machine's clock evaluates it."""
 BATCH_HOLDER = "batch#"
@@ -50,6 +52,17 @@ class Tries(NamedTuple):
     def rests(self) -> bool:
         """Whether the key has failed for a day, after which it is retried only daily."""
         return self.due_ms - self.first_ms > DAY_MS
+
+    @classmethod
+    def after_delaying_batch(cls, now_ms: float) -> Tries:
+        """Return the schedule after a batch has waited for a slow attempt that failed. Batches
+        try the key no more, but it stays due for the next scheduled run."""
+        return cls(MAX_BATCH_TRIES, round(now_ms), round(now_ms))
+
+    @property
+    def has_delayed_batch(self) -> bool:
+        """Whether this is ``after_delaying_batch``. No other counted failure lacks a wait."""
+        return self.times == MAX_BATCH_TRIES and self.due_ms == self.first_ms
 
 
 UNTRIED = Tries()
@@ -157,7 +170,8 @@ class ParkedKey:
 
     @property
     def tried_ms(self) -> int:
-        """The time of the last attempt that changed the schedule."""
+        """The time of the last attempt that changed the schedule. It is derived from the wait, so
+        a change to ``_wait_ms`` also changes the meaning of stored keys."""
         times, first_ms, due_ms = self.tries
         return due_ms - (DAY_MS if due_ms - first_ms >= 2 * DAY_MS else self._wait_ms(times))
 

@@ -100,11 +100,19 @@ class Redrives:
             self._paused_until_s = now_s + PAUSE_FACTOR * (ended_s - now_s)
 
     def _may_try_due_keys(self, batch: Batch, now_s: float) -> bool:
+        from shardlane.parking.redrive.eligibility import warns_of_delay
+
         if self._runner.policies.drops_by_default:
             return False  # Each run may drop a few records for a broken handler.
         if batch.settlement.has_replays:
             return False  # The batch may be repeated because its redrive ended a process.
-        return now_s >= self._paused_until_s
+        if now_s < self._paused_until_s:
+            return False
+        # Unlike the pause, the lookup shows what other execution environments have experienced.
+        now_ms, timeout_ms = self._runner.clock.wall_ms(), 1000 * batch.budget.invocation.timeout_s
+        return not any(
+            warns_of_delay(key, now_ms, timeout_ms) for key in batch.settlement.found_keys
+        )
 
     def _choose_keys(self, batch: Batch, now_s: float, *, if_due: bool) -> dict[ParkedKey, int]:
         """Return how many records of each key to redrive, and forget old attempts."""

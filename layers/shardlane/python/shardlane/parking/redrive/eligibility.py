@@ -9,10 +9,12 @@ from shardlane.clock import START_SHARE
 from shardlane.parking.keys import (
     BUSY_KEY_RECORDS,
     BUSY_KEY_WAIT_MS,
+    MAX_BATCH_TRIES,
     MINUTE_MS,
     SCHEDULE_TOLERANCE_MS,
     SKEW_MS,
     ParkedKey,
+    is_crash_or_hang,
 )
 from shardlane.parking.redrive.scope import KeyScope
 
@@ -74,7 +76,17 @@ def may_drain(key: ParkedKey, now_ms: float, *, if_due: bool) -> bool:
     if key.is_suspect:
         return False
     is_due = key.tries.is_due(now_ms) and now_ms - key.since_ms > MIN_PARKED_MS
-    return key.flowing or (if_due and is_due)
+    return key.flowing or (if_due and is_due and key.tries.times < MAX_BATCH_TRIES)
+
+
+def warns_of_delay(key: ParkedKey, now_ms: float, timeout_ms: float) -> bool:
+    """Return whether this key shows that redriving other due keys may delay a batch.
+
+    A key that was parked because it hung or crashed says nothing about the others.
+    """
+    if key.holder is None:
+        return key.tries.has_delayed_batch
+    return was_abandoned(key, now_ms, timeout_ms) and not is_crash_or_hang(key.reason)
 
 
 def was_abandoned(key: ParkedKey, now_ms: float, timeout_ms: float) -> bool:

@@ -172,6 +172,7 @@ class Hold:
         *,
         others_succeed: bool = False,
         is_drain: bool = False,
+        is_slow: bool = False,
     ) -> None:
         """Store the failure of the page's first record, and release the key."""
         self.has_ended, self.report.end, self.report.reason = True, End.FAILED, failure.reason
@@ -183,6 +184,7 @@ class Hold:
             is_outage=failure.is_outage,
             others_succeed=others_succeed,
             is_drain=is_drain,
+            is_slow=is_slow,
         )
         self._release(schedule)
 

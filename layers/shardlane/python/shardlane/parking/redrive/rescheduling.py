@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from shardlane.parking.keys import MINUTE_MS, UNTRIED, ParkedKey, Tries
+from shardlane.parking.keys import MAX_BATCH_TRIES, MINUTE_MS, UNTRIED, ParkedKey, Tries
 from shardlane.parking.redrive.eligibility import Attempt
 
 FLOWING_MS = MINUTE_MS
@@ -62,18 +62,30 @@ def after_failure(
     is_outage: bool = False,
     others_succeed: bool = False,
     is_drain: bool = False,
+    is_slow: bool = False,
 ) -> NextAttempt:
-    """Schedule a key whose record has failed. The first rule that applies decides."""
+    """Schedule a key whose record has failed. The first rule that applies decides.
+
+    Args:
+        others_succeed: Whether the run has handled any record.
+        is_drain: Whether the run follows a batch.
+        is_slow: Whether the run has made a call that is too slow for a batch to repeat. The key
+            then uses up its tries for batches, but does not wait any longer.
+    """
     before, tries = turn.before, turn.earlier_failures
     # A sink that throttles or fails now and then must not cost a busy key a minute per error.
     if is_outage and (turn.handled or before.has_flowed_since(now_ms - FLOWING_MS)):
         return after_pause(turn, now_ms)
+    if is_slow and is_drain and not turn.has_progressed:
+        return NextAttempt(Tries.after_delaying_batch(now_ms))
     # A probe, or a batch's attempt on a due key, does not postpone the scheduled attempt.
     if turn.is_probe or (is_drain and not (before.flowing or turn.has_progressed)):
         return NextAttempt(before.tries)
     if turn.attempt is Attempt.EARLY or (is_outage and others_succeed):
         tries = tries._replace(times=max(0, tries.times - 1))  # The wait restarts without growing.
     tries = replace(turn.held, tries=tries).after_failure(now_ms)
+    if is_slow and not (others_succeed or turn.has_progressed):
+        return NextAttempt(tries._replace(times=max(tries.times, MAX_BATCH_TRIES)))
     if is_outage and tries.times == 1:
         return NextAttempt(turn.held.spread(tries), is_due_soon=True)
     return NextAttempt(tries)

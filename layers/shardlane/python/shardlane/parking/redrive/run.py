@@ -185,6 +185,8 @@ class Redrive:
             self._held.for_each(list(outcomes), lambda hold: self._store(hold, outcomes[hold]))
         handled = sum(hold.report.handled for hold in outcomes) - before
         self._report.counters["RedrivenRecords"] += handled
+        if self.scope.is_drain and any(hold.key.tries.has_delayed_batch for hold in outcomes):
+            self._is_over = True  # The remaining keys may be just as slow.
         self.finishing = frozenset()
         self._claims.resize(len(claimed))
 
@@ -276,6 +278,7 @@ class Redrive:
                 self._timer.now_ms(),
                 others_succeed=self._credit.successes > 0,
                 is_drain=self.scope.is_drain,
+                is_slow=self.scope.serves_batches and self._timer.has_slow_call,
             )
         elif not hold.lift() and self._held.quota_left(hold) <= 0:
             self._held.pause(hold)

@@ -34,6 +34,11 @@ class KeyScope:
         """Whether the run follows a batch in the same invocation."""
         return self.quotas is not None
 
+    @property
+    def serves_batches(self) -> bool:
+        """Whether the run is known to belong to a consumer whose batches redrive keys too."""
+        return self.is_drain or self.may_end_process
+
     def includes(self, record: Parked) -> bool:
         """Return whether the record is of the run's stream. A damaged record names no stream,
         so every run includes it."""

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from shardlane.clock import USABLE_SHARE, Clock
 from shardlane.parking.keys import SKEW_MS
 
+SLOW_CALL_S = 1.5
+"""A call that a sink throttles usually takes less, including the wait before its next attempt."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class TimeLimits:
@@ -64,6 +67,10 @@ class RunTimer:
         with self._lock:
             began_ms, self._step_ms = self._step_ms, self.now_ms()
             self._longest_s = max(self._longest_s, (self._step_ms - began_ms) / 1000)
+
+    @property
+    def has_slow_call(self) -> bool:
+        return self._longest_s >= SLOW_CALL_S
 
     def claim_age_ms(self) -> float:
         return self.now_ms() - self._claimed_ms
