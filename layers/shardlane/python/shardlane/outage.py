@@ -250,7 +250,8 @@ def _smtp(error: Any) -> bool | None:
         return any(map(_smtp, error.recipients))  # aiosmtplib has one exception per recipient.
     if "SMTPResponseException" not in names:
         return None
-    return 400 <= (error.smtp_code if _is_from(error, "smtplib") else error.code) < 500
+    reply: int = error.smtp_code if _is_from(error, "smtplib") else error.code
+    return 400 <= reply < 500
 
 
 _TRANSIENT_CLIENT_STATUSES = (408, 425, 429)
