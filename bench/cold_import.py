@@ -1,11 +1,11 @@
-"""What a function's handler module costs to import when its sandbox starts, beside one that uses
-Powertools' ``BatchProcessor``; and how large the layer is.
+"""Compares a handler module's import time with that of one that uses Powertools'
+``BatchProcessor``, and reports the size of the layer.
 
     python -m bench.cold_import
 
-Every import is a process of its own, in turns, with the modules compiled already as in a layer
-that was published with them; each round gives one ratio of CPU times. The exit status is 1 if
-a median ratio exceeds its limit.
+Each import runs in a new process, with precompiled modules as in a layer that includes bytecode.
+The handlers take turns, and each round gives one ratio of CPU times. The exit status is 1 if a
+median ratio exceeds its limit.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ print(time.process_time() - began_s)
 
 
 def import_s(folder: Path) -> float:
-    """Processor seconds to import ``folder``'s ``handler`` in a new process."""
+    """Returns the CPU time to import ``folder``'s ``handler`` in a new process."""
     done = subprocess.run(
         [sys.executable, "-c", _CHILD.format(folder=str(folder))],
         capture_output=True,
@@ -92,7 +92,7 @@ def import_s(folder: Path) -> float:
 
 
 def imports_s(sources: Sequence[str], rounds: int) -> list[list[float]]:
-    """Of each handler module, imported in turns; one round before, which compiles."""
+    """Returns each module's import times. They take turns, after one round that compiles them."""
     with tempfile.TemporaryDirectory() as temporary:
         folders = []
         for number, source in enumerate(sources):
@@ -110,7 +110,7 @@ def imports_s(sources: Sequence[str], rounds: int) -> list[list[float]]:
 
 
 def layer_bytes() -> tuple[int, int]:
-    """Of the layer's files: zipped, and as they are."""
+    """Returns the zipped and the unzipped size of the layer."""
     packed, size = io.BytesIO(), 0
     with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
         for path in sorted(LAYER.rglob("*")):

@@ -48,7 +48,7 @@ Invocation = Callable[[Event, Any], None]
 
 
 def event_of(records: int, keys: int) -> Event:
-    """As a mapping delivers it."""
+    """Returns an event in the format that an event source mapping delivers."""
     return {"Records": [_entry(number, f"key-{number % keys}") for number in range(records)]}
 
 
@@ -101,7 +101,7 @@ def decoding(
 
 
 def waiting() -> tuple[Invocation, Invocation]:
-    """A handler that waits for something for 10 ms."""
+    """Both processors, with a handler that simulates 10 ms of I/O."""
 
     def handle(record: object) -> None:
         time.sleep(IO_S)
@@ -134,7 +134,7 @@ def compare(
     max_ratio: float | None = None,
     now_s: Callable[[], float] = time.process_time,
 ) -> Result:
-    """``calls`` of one, then as many of the other, ``rounds`` times."""
+    """Times ``calls`` invocations of each processor in turn, for ``rounds`` rounds."""
     taken_s = [[_seconds(each, event, calls, now_s) for each in pair] for _ in range(rounds)]
     ours_s, peer_s = zip(*taken_s, strict=True)
     return Result(name, ours_s, peer_s, max_ratio)
