@@ -1,9 +1,9 @@
-"""An event source mapping: reads a stream's shards and drives a function with their records.
+"""An event source mapping, which reads a stream's shards and invokes a function with their records.
 
-The way of a record: one of the ``readers`` reads it, ``ShardBacklog.add`` filters it and
-gives it to one of the shard's slices, ``Slice`` takes it in a batch through the function until it
-is settled, and ``ShardBacklog.settle`` moves the checkpoint. What becomes of a batch is decided in
-``batches``. All of it runs on a real event loop or in virtual time.
+One of the ``readers`` reads a record. ``ShardBacklog.add`` filters it and assigns it to a slice of
+the shard. ``Slice`` invokes the function with its batch until it is settled, and
+``ShardBacklog.settle`` then advances the checkpoint. ``batches`` decides what happens to a failed
+batch. All of this runs on a real event loop or in virtual time.
 """
 
 from __future__ import annotations
@@ -47,27 +47,28 @@ from shardlane_lab.kinesis.errors import ServiceError
 from shardlane_lab.metric import Datum, Observer, dimensions
 
 MAX_WAITING_RECORDS = 10_000
-"""Of one shard, read and not yet handled; the reader waits beyond it, so that a slice that
-retries for ever does not fill the memory with the records of the others."""
+"""The number of a shard's unsettled records at which its reader pauses. Otherwise, reading for
+the other slices would exhaust the memory while one slice retries forever."""
 SHARD_END: Mapping[str, Any] = {"Type": "SHARD_END"}
-"""The checkpoint of a shard that was closed and is finished."""
+"""The checkpoint of a closed shard whose records are all settled."""
 
 log = logging.getLogger(__name__)
 
 Invoke = Callable[[dict[str, Any]], Awaitable[InvokeResult]]
-"""Runs the function with an event; raises ``InvocationRefused`` if the service would not."""
+"""Invokes the function with an event. Raises ``InvocationRefused`` if Lambda rejects the call."""
 Destination = Callable[[dict[str, Any]], Awaitable[None]]
-"""Takes an on-failure message; any exception counts as not delivered."""
+"""Receives an on-failure message. Any exception counts as a failed delivery."""
 
 
 @dataclass(slots=True)
 class Checkpoints:
-    """Where a mapping goes on after a restart; as lasting as the local stream itself."""
+    """The positions at which a mapping resumes after a restart. Like the stream, they are in
+    memory."""
 
     shards: dict[str, Position] = field(default_factory=dict)
-    """By shard id."""
+    """The position of each shard, by shard ID."""
     windows: dict[tuple[str, int], Window] = field(default_factory=dict)
-    """By shard id and slice."""
+    """The tumbling windows, by shard ID and slice number."""
     on_save: Callable[[], None] = lambda: None
 
     def save(self, shard_id: str, position: Position) -> None:
@@ -77,13 +78,13 @@ class Checkpoints:
 
 @dataclass(slots=True, kw_only=True)
 class EventSourceMapping:
-    """``run`` reads until it is cancelled or ``stop`` is called; ``ready`` is set when every
-    shard that there was at the start has its iterator or its subscription."""
+    """A mapping. ``run`` reads until it is canceled or ``stop`` is called. ``ready`` is set once
+    the shards that are read first have an iterator or a subscription."""
 
     config: MappingConfig
     identity: MappingIdentity
     kinesis: InProcessKinesis
-    """As ``EVENT_SOURCE_MAPPING`` calls it."""
+    """A client whose caller is normally ``EVENT_SOURCE_MAPPING``."""
     invoke: Invoke
     wall_ms: WallClock
     observer: Observer | None = None
@@ -94,7 +95,7 @@ class EventSourceMapping:
     timing: PollTiming = field(default_factory=PollTiming)
     ready: asyncio.Event = field(default_factory=asyncio.Event)
     retention_ms: float = field(default=0.0, init=False)
-    """Of the stream: what is older is gone."""
+    """The stream's retention period."""
     max_retries_used: int = field(default=0, init=False)
     """The most retries that one batch has used."""
     filters: Filters = field(init=False)
@@ -108,7 +109,7 @@ class EventSourceMapping:
         self._source = EventSource(self.kinesis, self.identity, self.timing, self.rng)
 
     def stop(self) -> None:
-        """Ends ``run``; a batch under way is read again after the next start."""
+        """Ends ``run``. A batch in progress is read again after the next start."""
         self._stopping.set()
 
     async def run(self) -> None:
@@ -141,7 +142,7 @@ class EventSourceMapping:
         self.retention_ms = hours * 3_600_000.0
         shards = await self._list_shards()
         if self.config.starting_position == "LATEST" and not self.checkpoints.shards:
-            # A first start begins at the tips: what is closed lies behind it.
+            # A first start at LATEST skips the shards that are already closed.
             self._finished = {
                 each["ShardId"]
                 for each in shards
@@ -151,7 +152,8 @@ class EventSourceMapping:
             for reader in self._start(group, shards):
                 await reader.positioned.wait()
             self.ready.set()
-            await asyncio.Event().wait()  # a stream has no end: it may be resharded at any time
+            # Run until canceled, because the stream can be resharded at any time.
+            await asyncio.Event().wait()
 
     async def _list_shards(self) -> list[dict[str, Any]]:
         request = {"StreamARN": self.identity.stream_arn}
@@ -166,8 +168,8 @@ class EventSourceMapping:
     def _start(
         self, group: asyncio.TaskGroup, shards: Sequence[Mapping[str, Any]]
     ) -> list[Poller | Subscriber]:
-        """Starts every shard whose parents are all finished, or gone from the stream: so a key's
-        records are read in order across a split or a merge."""
+        """Starts every shard whose parents have finished or expired, which keeps a key's records in
+        order across a split or a merge."""
         known = self.checkpoints.shards.items()
         self._finished |= {shard_id for shard_id, at in known if at is SHARD_END}
         unfinished = {each["ShardId"] for each in shards} - self._finished
@@ -179,7 +181,7 @@ class EventSourceMapping:
             self._running.add(shard_id)
             start = again = self._position(shard_id, parents)
             if start["Type"] == "LATEST":
-                # Should the first iterator bring no record, reading begins anew at this time.
+                # If the first iterator expires without a record, reading restarts from this time.
                 again = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
                 self.checkpoints.save(shard_id, again)
             reads = Subscriber if self.identity.consumer_arn else Poller
@@ -190,9 +192,8 @@ class EventSourceMapping:
         return readers
 
     def _position(self, shard_id: str, parents: Sequence[str]) -> Position:
-        """A child of a shard that this mapping read starts at its beginning, whatever the
-        mapping's own starting position: anything else would skip what was written before the
-        child was found."""
+        """Returns where to start reading a shard. The child of a shard that this mapping has read
+        starts at TRIM_HORIZON, so that records written before its discovery are not skipped."""
         known = self.checkpoints.shards
         if shard_id in known:
             return known[shard_id]
@@ -209,7 +210,7 @@ class EventSourceMapping:
         reader: Poller | Subscriber,
         start: Position,
     ) -> None:
-        """Until the shard has ended and is settled; then its children may start."""
+        """Processes a shard until it has ended and is settled, and then starts its children."""
         async with asyncio.TaskGroup() as group:
             group.create_task(reader.read(start))
             for each in shard.slices:
@@ -219,8 +220,8 @@ class EventSourceMapping:
         self._start(mapping, await self._list_shards())
 
     def count(self, name: str, value: float) -> None:
-        """A metric of the mapping, if it asks for them (source: "Types of metrics for Lambda
-        functions", event source mapping metrics, Lambda Developer Guide)."""
+        """Publishes a mapping metric if the mapping enables them. Source: "Types of metrics for
+        Lambda functions", Lambda Developer Guide."""
         if self.config.event_count_metrics:
             self._tell(name, value, "Count", EventSourceMappingUUID=self.identity.uuid)
 
@@ -241,7 +242,7 @@ def _parents(shard: Mapping[str, Any]) -> list[str]:
 
 
 class ShardBacklog:
-    """The records of one shard that are read and not yet finished, in slices by partition key."""
+    """The unsettled records of one shard, divided into slices by partition key."""
 
     def __init__(self, mapping: EventSourceMapping, shard_id: str) -> None:
         self._mapping = mapping
@@ -252,13 +253,13 @@ class ShardBacklog:
         factor = mapping.config.parallelization_factor
         self.slices = [Slice(mapping, self, number) for number in range(factor)]
         self.closed = False
-        """The shard has ended: nothing more will be added."""
+        """Whether the shard has ended, so that no more records will be added."""
         self.last_read: str | None = None
         """Sequence number of the last record added."""
 
     def add(self, values: Sequence[Mapping[str, Any]], now_s: float) -> None:
-        """Takes the records of one answer or event, possibly none. An empty poll is counted too:
-        that the count is there at all shows that the mapping lives."""
+        """Adds the records of one response or event. An empty poll publishes a count of zero, which
+        shows that the mapping is running."""
         records = [record_from(each, index) for index, each in enumerate(values, self._read)]
         self._read += len(records)
         self._mapping.count("PolledEventCount", len(records))
@@ -267,7 +268,8 @@ class ShardBacklog:
             self._mapping.count("FilteredOutEventCount", self._place(records, now_s))
 
     def _place(self, records: Sequence[Record], now_s: float) -> int:
-        """Give each record to its slice, or settle it if the filters drop it. Count those."""
+        """Assigns each record to its slice, or settles it if it is filtered out. Returns the number
+        that were filtered out."""
         dropped, chosen, keep = 0, self.slices[0], self._mapping.filters.keep
         for record in records:
             self._watermark.register(record.index, record.sequence_number)
@@ -276,7 +278,8 @@ class ShardBacklog:
                 dropped += 1
                 continue
             if len(self.slices) > 1:
-                of = record.partition_key or record.sequence_number  # without a key: for itself
+                # A record without a key can go to any slice.
+                of = record.partition_key or record.sequence_number
                 chosen = self.slices[slice_of(of, len(self.slices))]
             chosen.gathering.add(record, now_s)
             chosen.changed.set()
@@ -288,7 +291,7 @@ class ShardBacklog:
             each.changed.set()
 
     def settle(self, records: Sequence[Record]) -> None:
-        """Handled, filtered out or given up: the checkpoint may pass them."""
+        """Lets the checkpoint pass records that were handled, filtered out or discarded."""
         if self._watermark.settle(record.index for record in records):
             number = self._watermark.sequence_number
             after = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": number}
@@ -296,16 +299,16 @@ class ShardBacklog:
         self._room.set()
 
     def release(self) -> None:
-        """A slice is done with its batch and can use more."""
+        """Wakes the reader, because a slice has finished its batch."""
         self._room.set()
 
     async def wait_wanted(self) -> None:
-        """Returns when a slice has nothing to do, or waits for its batch to fill up."""
+        """Waits until the backlog has room and an idle slice can take more records."""
         while self._crowded or all(each.busy or each.gathering.full for each in self.slices):
             await self._wait_room()
 
     async def wait_room(self) -> None:
-        """Returns when fewer records wait than the bound."""
+        """Waits until fewer than ``MAX_WAITING_RECORDS`` records are unsettled."""
         while self._crowded:
             await self._wait_room()
 
@@ -319,12 +322,13 @@ class ShardBacklog:
 
 
 def slice_of(key: str, slices: int) -> int:
-    """Which of a shard's concurrent batches a key belongs to; always the same one."""
+    """Returns the slice of a key. A key always has the same slice."""
     return zlib.crc32(key.encode()) % slices
 
 
 class Slice:
-    """Drives its records through the function: one batch at a time, until it is settled."""
+    """One of a shard's ParallelizationFactor slices. It settles one batch before it starts the
+    next."""
 
     def __init__(self, mapping: EventSourceMapping, shard: ShardBacklog, number: int) -> None:
         self._mapping = mapping
@@ -333,7 +337,7 @@ class Slice:
         self.gathering = Gathering(mapping.config)
         self.changed = asyncio.Event()
         self.busy = False
-        """While one of its batches is in the function or waits for its retry."""
+        """Whether a batch is being invoked or is waiting for a retry."""
         self._window: Window | None = None
         if mapping.config.tumbling_window_s:
             self._window = mapping.checkpoints.windows.setdefault(
@@ -341,10 +345,11 @@ class Slice:
             )
         self._refusals = 0
         self._last: InvokeResult | None = None
-        """Of the batch in work."""
+        """The result of the current batch's last invocation."""
 
     async def run(self) -> None:
-        """Until the shard has ended and everything in it is settled."""
+        """Processes batches until the shard has ended and all of the slice's records are
+        settled."""
         while True:
             await self._wait_due()
             self.busy = True
@@ -359,7 +364,7 @@ class Slice:
             self._shard.release()
 
     async def _wait_due(self) -> None:
-        """Until a batch is due, a window is over, or the shard has ended."""
+        """Waits until a batch is due, a window is over, or the shard has ended."""
         while not self._shard.closed:
             wait_s = min(self.gathering.due_s() - _now_s(), self._window_due_s())
             if wait_s <= 0:
@@ -373,7 +378,7 @@ class Slice:
                 continue
 
     def _window_due_s(self) -> float:
-        """From now; 0 or less: the open window is over."""
+        """Returns the seconds until the open window is over. Zero or less means that it is over."""
         if self._window is None or self._window.start_ms is None:
             return float("inf")
         upcoming, now_ms = self.gathering.first, self._mapping.wall_ms()
@@ -382,7 +387,7 @@ class Slice:
         return (self._window.due_ms(upcoming, now_ms) - now_ms) / 1000.0
 
     async def _work_off(self, batch: Batch) -> None:
-        """Everything that comes of ``batch``, in order; nothing newer starts before."""
+        """Settles ``batch``, including its retries and halves, before any newer record starts."""
         self._last = None
         todo = deque([batch])
         while todo:
@@ -401,7 +406,8 @@ class Slice:
             return checked
         if mapping.timing.before_invoke_s and not mapping.identity.consumer_arn:
             await asyncio.sleep(mapping.timing.before_invoke_s)
-        # The Developer Guide speaks of the last record's age; the published values fit the oldest.
+        # The Developer Guide specifies the last record's age, but the published values match the
+        # oldest record's.
         age_ms = mapping.wall_ms() - min(record.arrival_ms for record in batch.records)
         mapping.max_retries_used = max(mapping.max_retries_used, batch.retries)
         mapping.count("InvokedEventCount", len(batch.records))
@@ -422,7 +428,7 @@ class Slice:
         return after_invoke(replace(batch, invokes=batch.invokes + 1), handled, self._config)
 
     def _refused(self, batch: Batch, refusal: InvocationRefused) -> Decision:
-        """The function never saw the batch: no retry is used up."""
+        """Handles a rejected invocation. It uses no retry, because the function did not run."""
         self._mapping.count("FailedInvokeEventCount", len(batch.records))
         if refusal.code == "RequestEntityTooLargeException":
             return after_too_large(batch)
@@ -453,7 +459,7 @@ class Slice:
         self._window.close()
 
     async def _end_window(self, window: Window, **ends: bool) -> None:
-        """Until it succeeds: a window's end is never skipped."""
+        """Sends the invocation that ends a window, and retries it until it succeeds."""
         event = {"Records": [], **self._members(window, **ends)}
         failures = 0
         while True:
@@ -466,7 +472,7 @@ class Slice:
             await asyncio.sleep(self._config.undocumented.pause_s(failures))
             failures += 1
 
-    # --- giving up ----------------------------------------------------------------------------
+    # --- discarding ---------------------------------------------------------------------------
 
     async def _give_up(self, given_up: GivenUp) -> None:
         mapping, records = self._mapping, given_up.batch.records
@@ -480,7 +486,7 @@ class Slice:
                 await mapping.destination(message)
                 delivered = True
             except Exception:
-                # Whatever a destination raises: the service counts it and goes on, and so do we.
+                # As on AWS, a failed delivery is counted and processing continues.
                 log.exception("an on-failure message of %s was not delivered", shard_id)
                 mapping.count_for_function("DestinationDeliveryFailures", 1)
         kind = "OnFailureDestinationDelivered" if delivered else "Dropped"
@@ -498,7 +504,7 @@ def _now_s() -> float:
 async def create_stream(
     kinesis: InProcessKinesis, name: str, *, shards: int | None = 1, retention_hours: int = 24
 ) -> str:
-    """The ARN of the new stream, which is ACTIVE; ``shards=None`` is one on demand."""
+    """Creates a stream, and returns its ARN once it is ACTIVE. ``shards=None`` is on-demand."""
     request: dict[str, Any] = {"StreamName": name, "ShardCount": shards}
     if shards is None:
         request = {"StreamName": name, "StreamModeDetails": {"StreamMode": "ON_DEMAND"}}
@@ -521,7 +527,7 @@ async def _active_stream(kinesis: InProcessKinesis, name: str) -> str:
 
 
 async def register_consumer(kinesis: InProcessKinesis, stream_arn: str, name: str) -> str:
-    """The ARN of the new stream consumer, which is ACTIVE."""
+    """Registers a stream consumer, and returns its ARN once it is ACTIVE."""
     request = {"StreamARN": stream_arn, "ConsumerName": name}
     arn = (await kinesis.call("RegisterStreamConsumer", request))["Consumer"]["ConsumerARN"]
     while True:
