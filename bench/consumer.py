@@ -3,8 +3,8 @@
     python -m bench.consumer            # minutes
     python -m bench.consumer --peers    # also those that `make peers` runs
 
-The local Kinesis, without limits, and each reader are processes of their own on this machine.
-Every figure is a median; the range is in parentheses.
+Each reader and the local Kinesis, whose quotas are off, run as separate processes on this machine.
+Every figure is a median, with the range in parentheses.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from shardlane_lab.metric import percentile
 
 STREAM = "orders"
 SHARDS = 8
-"""Enough that a consumer's five reads a second of each do not limit it."""
+"""With this many shards, five reads per second and shard do not limit a consumer."""
 RECORDS = 400_000
 PATIENCE_S = 300.0
 
@@ -77,7 +77,7 @@ def candidates(with_peers: bool) -> Iterator[Candidate]:
         ):
             yield Candidate(title, mode, partial(_ours, mode=mode, options=options))
     for peer in (KCL_RS, KCL_RS_FAN_OUT, ASYNC_KINESIS, *PEERS):
-        if peer.name == "ours on kcl-rs":  # its handler fails on purpose
+        if peer.name == "ours on kcl-rs":  # Its handler fails on purpose.
             continue
         if with_peers or peer.name in ("kcl-rs", "async-kinesis", "lifion"):
             yield from _prepared(peer)
@@ -122,7 +122,7 @@ def throughput(runs: int, chosen: Sequence[Candidate]) -> None:
         stream = created(kinesis.endpoint, SHARDS)
         stream.put(RECORDS)
         rates: dict[Candidate, list[tuple[float, float]]] = {each: [] for each in chosen}
-        for run in range(runs):  # in turn: a machine may be slower in the next minute
+        for run in range(runs):  # The readers alternate, because the machine's speed varies.
             for candidate in [*rates]:
                 name = named(candidate, run)
                 where = Where(kinesis.endpoint, services.endpoint, STREAM, RECORDS, name)
@@ -151,7 +151,7 @@ def named(candidate: Candidate, run: int) -> str:
 
 
 def rate_of(command: Command) -> tuple[float, float]:
-    """Records/s of one run after the first ones, and records per second of processor time."""
+    """Run a reader once. Return its records per second and per CPU second, without its startup."""
     with running(Program(command)) as program:
         program.wait(PATIENCE_S)
         return program.lines_per_s(), program.lines_per_cpu_s()
@@ -163,14 +163,14 @@ PER_S = 1_000
 LATENCY_S = 10
 WARM_UP = 500
 SETTLING = 2 * PER_S
-"""Records at the same rate that are not measured: a reader's first wait is up to twice as long as
-the others, by lot, so that readers which start together do not poll together for ever."""
+"""Records that are written at the same rate but not measured. The worker randomly extends a shard's
+first polling interval by up to 100%, so that its shards are not all read at the same moment."""
 WAYS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
     (FAN_OUT, FAN_OUT, ()),
     ("polling, 200 ms", POLLING, ()),
     ("polling, 400 ms", POLLING, ("--interval", "0.4")),
 )
-"""How, the mode, and the options of both."""
+"""For each row, its title, the mode, and the options of both readers."""
 
 
 def latency(runs: int) -> None:
@@ -189,7 +189,7 @@ def latency(runs: int) -> None:
 
 
 def ages_ms(reader: Callable[..., Command], mode: str, options: Sequence[str]) -> list[float]:
-    """Ascending, of every record of the measured time."""
+    """Return the latencies of the measured records, in ascending order."""
     count = WARM_UP + SETTLING + PER_S * LATENCY_S
     with local_kinesis(unlimited=True) as kinesis:
         stream = created(kinesis.endpoint, SHARDS)
@@ -268,7 +268,7 @@ def batched_per_s(count: int) -> float:
 
 IDLE_SHARDS = 500
 IDLE_LEASES = 200
-"""Shards whose leases are in DynamoDB: with more, moto does not keep up with the renewals."""
+"""The number of shards with leases in DynamoDB. moto cannot keep up with more renewals."""
 IDLE_INTERVAL_S = 5
 WINDOW_S = 30.0
 
@@ -300,7 +300,7 @@ def idle(runs: int) -> None:
 
 
 def used(program: Program) -> tuple[float, float]:
-    """Resident MiB at the end of the window, and per cent of a core over it."""
+    """Return the resident MiB after ``WINDOW_S``, and the CPU use in percent of a core."""
     before_s = cpu_s(program.process_id)
     program.runs_on_for(WINDOW_S)
     share = (cpu_s(program.process_id) - before_s) / WINDOW_S
@@ -308,8 +308,10 @@ def used(program: Program) -> tuple[float, float]:
 
 
 def bare_share(endpoint: str) -> float:
-    """Per cent of a core that as many GetRecords calls cost boto3 alone in one thread, as evenly
-    spread over the interval: back to back they would find everything in the processor's caches."""
+    """Return the percentage of a core that boto3 alone needs to poll the idle shards in one thread.
+
+    The calls are spread over the interval, because consecutive calls would benefit from CPU caches.
+    """
     client = local_client("kinesis", endpoint, REGION)
     stream = f"{STREAM}-{IDLE_SHARDS}"
     shard = client.list_shards(StreamName=stream, MaxResults=1)["Shards"][0]["ShardId"]

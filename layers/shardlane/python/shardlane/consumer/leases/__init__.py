@@ -1,6 +1,6 @@
 """Leases record which worker reads each shard, and how far it has got.
 
-The ``coordinator`` and ``dynamodb`` modules perform I/O and are imported directly.
+The ``dynamodb`` module performs I/O and is imported directly.
 """
 
 from shardlane.consumer.leases.balancing import LeaseAges, Plan, plan

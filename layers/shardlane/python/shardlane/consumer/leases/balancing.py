@@ -60,10 +60,10 @@ def plan(
     granted = [row for row in takeable if row.owner == me]
     others = [row for row in takeable if row.owner != me]
     random.shuffle(others)
-    # What was granted is mine already: it counts whatever the target, or it would stay unread.
+    # A granted lease is taken even beyond the target, because no other worker would read it.
     room = max(0, target - len(mine) - len(granted))
     take = (*granted, *others[:room])
-    # Asked of me between the grant and my TAKE: nothing of it runs here that would release it.
+    # A lease that was requested before this worker took it has no reader that would release it.
     release = tuple(row for row in live if row.checkpoint_owner == me and row.shard_id not in held)
     if others or not room:
         return Plan(take, (), release)
@@ -80,7 +80,7 @@ def _is_takeable(row: Lease, me: str, is_expired: Callable[[Lease], bool]) -> bo
 
 
 def _awaited(row: Lease, me: str, is_expired: Callable[[Lease], bool]) -> bool:
-    """Asked for by me, and still being finished by its holder."""
+    """Return whether ``me`` has requested the lease and its holder is still draining it."""
     return row.owner == me and row.checkpoint_owner is not None and not is_expired(row)
 
 
@@ -113,17 +113,17 @@ def _to_ask(
 
 
 class LeaseAges:
-    """How long the leases' counters have stood still, as the scans of the table have shown."""
+    """Tracks for how long the scans have shown each lease's counter unchanged."""
 
     def __init__(self, ttl_s: float) -> None:
         self._ttl_s = ttl_s
         self._first_s: dict[str, tuple[int, float]] = {}
-        """Shard → its counter, and when an answer first showed it."""
+        """For each shard, its counter and the time of the first scan that showed this value."""
         self._known_s: dict[str, float] = {}
         self._newest_s = float("-inf")
 
     def saw(self, rows: Iterable[Lease], arrived_s: float) -> None:
-        """A whole scan, and when its answer arrived."""
+        """Record a complete scan and the time at which its response arrived."""
         before, self._first_s = self._first_s, {}
         self._newest_s = arrived_s
         for row in rows:
@@ -134,14 +134,14 @@ class LeaseAges:
             self._known_s.setdefault(row.shard_id, arrived_s)
 
     def known_since_s(self, shard_id: str) -> float | None:
-        """When a row of this shard was first seen, also if it is gone; None if never."""
+        """Return when the shard's lease was first seen, even if it has since been deleted."""
         return self._known_s.get(shard_id)
 
     def is_expired(self, row: Lease) -> bool:
-        """Whether the newest scan still showed the counter that it has had for the time to live.
+        """Return whether the scans have shown the same counter for at least ``ttl_s``.
 
-        It is asked of the newest scan and not of the time: a worker that was paused must look
-        again before it calls anyone dead.
+        The time of the newest scan counts, and not the current time. A worker that was paused must
+        therefore scan again before it treats a lease as expired.
         """
         seen = self._first_s.get(row.shard_id)
         return (

@@ -1,5 +1,4 @@
-"""Leases in a DynamoDB table, shared with other workers: items that the KCL reads and writes, too,
-and conditional writes."""
+"""Stores leases in a DynamoDB table that all workers share, in the KCL's item format."""
 
 from __future__ import annotations
 
@@ -31,7 +30,7 @@ from shardlane.support.validation import invalid
 Request = dict[str, Any]
 
 LEASE_ENTITY = "LEASE"
-"""``entityType`` of a lease, where it is set at all; other rows are the KCL's own."""
+"""The ``entityType`` of a lease, which may also be absent. Other types belong to the KCL."""
 
 _ATTRIBUTES = {
     "counter": "leaseCounter",
@@ -45,13 +44,16 @@ _ATTRIBUTES = {
     "caught_up_ms": "slCaughtUpMs",
     "seek_ms": "slSeekMs",
 }
-"""The fields of a lease that are one attribute each; an item leaves out what is not set."""
+"""The fields of a lease that map to one attribute each. An item omits those that are not set."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseItems:
-    """How the leases of a stream look. A shard's item is named by its id, or, in a table of several
-    streams, by account, stream, creation epoch and id."""
+    """Converts between the leases of a stream and DynamoDB items.
+
+    An item's key is the shard ID. In a multi-stream table, the account, the stream's name and its
+    creation time precede the ID.
+    """
 
     stream: StreamIdentity
     multi_stream: bool
@@ -69,7 +71,7 @@ class LeaseItems:
         return {"leaseKey": {"S": f"{self.prefix}{shard_id}"}}
 
     def lease(self, item: Item) -> Lease:
-        """Raises ``ValueError`` naming the row, if it is none that a version of the KCL writes."""
+        """Parse an item. Raises ``ValueError`` with its key if it is not in the KCL's format."""
         try:
             fields = {field: item[name] for field, name in _ATTRIBUTES.items() if name in item}
             place = item.get("checkpointSubSequenceNumber", {"N": "0"})
@@ -87,7 +89,7 @@ class LeaseItems:
             raise ValueError(f"the lease {name} cannot be read: {error!r}") from error
 
     def item(self, lease: Lease) -> Item:
-        """A new item."""
+        """Return the item that creates this lease."""
         values = {name: getattr(lease, field) for field, name in _ATTRIBUTES.items()}
         values |= {
             "entityType": LEASE_ENTITY,
@@ -107,9 +109,9 @@ class LeaseItems:
 
 _STARTUP_ATTEMPTS = 5
 _THREADS = 128
-"""As many requests may be under way: a table that is slow has to be asked all the same."""
+"""The limit on concurrent requests. It is high so that a slow table delays no renewal."""
 _NO_ANSWER = Unknown("the response is not a valid DynamoDB response")
-"""Something between here and there may answer."""
+"""A proxy may respond instead of DynamoDB."""
 
 
 class DynamoDBLeaseStore:
@@ -187,7 +189,7 @@ class DynamoDBLeaseStore:
             )
             self._clients += [retrying, client]
             self._check_table(retrying, stream)
-        except (ClientError, BotoCoreError, OSError) as error:  # a bundle that is not there
+        except (ClientError, BotoCoreError, OSError) as error:  # OSError: no CA bundle
             raise LeaseTableError(f"the lease table {self._table} cannot be used: {error}") from (
                 error
             )
@@ -218,7 +220,7 @@ class DynamoDBLeaseStore:
                     f"the lease table {self._table} is for {kind} ({item['leaseKey']['S']}): "
                     f"pass multi_stream={not self._multi_stream}, or use another table"
                 )
-            name = item.get("slStreamName", {"S": stream.name})["S"]  # of ours only
+            name = item.get("slStreamName", {"S": stream.name})["S"]  # The KCL omits it.
             if not self._multi_stream and name != stream.name:
                 raise LeaseTableError(
                     f"the lease table {self._table} holds the leases of the stream {name}: shard "
@@ -236,7 +238,7 @@ _MINE_TO_FINISH = "checkpointOwner = :me"
 
 
 class DynamoDBLeaseTable:
-    """The verbs as conditional writes, each once."""
+    """Sends each operation of ``LeaseTable`` to DynamoDB once, without retries."""
 
     def __init__(self, call: Call, pool: DaemonPool, table: str, items: LeaseItems) -> None:
         self._call = call
@@ -296,7 +298,7 @@ class DynamoDBLeaseTable:
         return await self._update(shard_id, sets, removes, condition, {":c": counter, ":me": me})
 
     async def take(self, seen: Lease, me: str, start_ms: int | None) -> Answer:
-        """The counter vouches for everything else that was seen."""
+        """If the counter and the owner are unchanged, so are the other attributes of ``seen``."""
         stream = self._items.stream
         sets: dict[str, Any] = {"leaseOwner": me, "leaseCounter": seen.counter + 1}
         sets |= {"slStreamCreated": stream.created_ms, "slStreamName": stream.name}
@@ -340,7 +342,7 @@ class DynamoDBLeaseTable:
         condition: str,
         values: Mapping[str, Any],
     ) -> Answer:
-        """``values`` are the condition's."""
+        """Send an UpdateItem request. ``values`` has the placeholders of ``condition``."""
         expression = "SET " + ", ".join(f"{name} = :{name}" for name in sets)
         if removes:
             expression += " REMOVE " + ", ".join(removes)
@@ -375,7 +377,7 @@ class DynamoDBLeaseTable:
         from botocore.exceptions import BotoCoreError, ClientError
         from botocore.parsers import ResponseParserError
 
-        # AttributeError: botocore's, for JSON that is no object.
+        # botocore raises AttributeError for a JSON response that is not an object.
         broken = (BotoCoreError, ResponseParserError, OSError, ValueError, AttributeError)
         try:
             return await self._pool.run(self._call, operation, request | {"TableName": self._table})
@@ -392,6 +394,6 @@ class DynamoDBLeaseTable:
             item = response.get("Item")
             return Refused(self._items.lease(item) if item else None)
         if operation == "Scan" and told["Code"] == "ResourceNotFoundException":
-            # It was there when it was opened: no waiting brings it back.
+            # The table existed at startup, so it was deleted and a retry cannot succeed.
             raise LeaseTableError(f"the lease table {self._table} no longer exists")
         return Unknown(f"{told['Code']}: {told.get('Message', '')}")

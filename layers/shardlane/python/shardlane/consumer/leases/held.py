@@ -82,51 +82,53 @@ class LeaseTimings:
 
 
 class WriteResult(Enum):
-    """What the answer to a write means for the one who holds the lease."""
+    """What the response to a write means for the lease's holder."""
 
     WRITTEN = "written"
     ADOPTED = "adopted"
-    """An earlier attempt whose answer was lost had happened; what was to be written now was not."""
+    """An earlier attempt succeeded, but its response was lost. This write was rejected."""
     CHANGED = "changed"
-    """Still mine, but a hand-over has begun: decide again."""
+    """The lease is still held, but a handover has begun, so the write must be decided again."""
     UNKNOWN = "unknown"
-    """Repeat at the same counter."""
+    """The write may have succeeded. It must be retried with the same counter."""
     LOST = "lost"
-    """Never mine again, but by a new TAKE."""
+    """The lease is no longer held. Only a new TAKE can regain it."""
 
 
 class HeldLease:
-    """A lease from a TAKE to its loss or release.
+    """The state of a lease from its TAKE until it is lost or released.
 
-    ``fence`` is the counter that the TAKE wrote: constant as long as it is held, larger for every
-    later owner. ``renewed_s`` is the monotonic time *before* the last write that succeeded was
-    sent, so the counter that others saw is never older than that.
+    ``fence`` is the counter that the TAKE wrote. It stays constant while the lease is held, and is
+    larger for every later owner. ``renewed_s`` is the monotonic time just *before* the last
+    successful write was sent, so no other worker can have seen the current counter earlier.
     """
 
     def __init__(self, lease: Lease, me: str, sent_s: float, timings: LeaseTimings) -> None:
         self.lease = lease
-        """As it was after the last write of ours."""
+        """The row as of this worker's last write."""
         self.me = me
         self.fence = lease.counter
         self.renewed_s = sent_s
         self._timings = timings
         self._unknown_s: float | None = None
-        """When the first of the attempts at this counter was sent whose outcome is unknown."""
+        """When the first attempt with an unknown outcome was sent for the current counter."""
 
     @property
     def deadline_s(self) -> float:
-        """From here on no handler starts and the lease is lost, whatever the row says: others may
-        find it expired soon after."""
+        """The time from which no handler starts and the lease counts as lost.
+
+        This applies even if the row is unchanged, because other workers may soon find it expired.
+        """
         return self.renewed_s + self._timings.ttl_s - self._timings.margin_s
 
     def due_s(self, *, moved: bool) -> float:
-        """When to write next: soon if there is a checkpoint to write, else in time to renew."""
+        """Return when the next write is due, which is sooner if the checkpoint has ``moved``."""
         renewal_s = self._timings.renewal_s
         wait_s = min(self._timings.checkpoint_s, renewal_s) if moved else renewal_s
         return self.renewed_s + wait_s
 
     def judge(self, answer: Answer, sent_s: float) -> WriteResult:
-        """Takes in the answer to a write at ``lease.counter`` that was sent at ``sent_s``."""
+        """Apply the response to a write for ``lease.counter`` that was sent at ``sent_s``."""
         if isinstance(answer, Unknown):
             if self._unknown_s is None:
                 self._unknown_s = sent_s
@@ -144,8 +146,8 @@ class HeldLease:
             self.lease = row
             return WriteResult.CHANGED
         if row.counter == self.lease.counter + 1 and self._unknown_s is not None:
-            # Of several unknown attempts at most one has landed; which one, nobody knows: the
-            # first one's time is the careful choice.
+            # One of the attempts with an unknown outcome succeeded. Assuming that it was the
+            # first one gives the earliest deadline, which is safe.
             self._renewed(row, self._unknown_s)
             return WriteResult.ADOPTED
         return WriteResult.LOST

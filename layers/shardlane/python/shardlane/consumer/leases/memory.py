@@ -42,11 +42,11 @@ class MemoryLeaseStore:
         return table
 
     async def close(self) -> None:
-        """There is nothing to free."""
+        """This store has no resources to release."""
 
 
 class MemoryLeaseTable:
-    """The same rules on a dictionary. Each verb runs without an await: it is atomic."""
+    """A ``LeaseTable`` in a dictionary. Each operation is atomic, because it never awaits."""
 
     def __init__(self) -> None:
         self.stream_created_ms = 0

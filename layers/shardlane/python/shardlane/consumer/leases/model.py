@@ -18,11 +18,11 @@ _NUMBER_RANK = 2
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """Everything up to and with this place is settled.
+    """A position in a shard. Every record up to and including it is settled.
 
-    ``value`` is a sequence number (decimal digits) or one of the four words above;
-    ``sub`` is the place within an aggregated record, 0 for a plain one. A ``sub`` of −1 says that
-    not even the record ``value`` itself is settled: a start *at* it.
+    ``value`` is a sequence number in decimal digits, or one of the four constants above. ``sub`` is
+    the position within an aggregated record, and 0 for a plain record. A ``sub`` of −1 means that
+    the record ``value`` is not settled either, so reading starts *at* it.
 
     Source: ``ExtendedSequenceNumber`` of the Kinesis Client Library.
     """
@@ -51,7 +51,7 @@ class Checkpoint:
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """For comparing two checkpoints of one shard: numbers as integers, not as text."""
+        """A sort key for the checkpoints of one shard. Sequence numbers compare as integers."""
         if self.is_number:
             return (_NUMBER_RANK, int(self.value), self.sub)
         return (_RANK[self.value], 0, 0)
@@ -62,30 +62,30 @@ ENDED: Final = Checkpoint(SHARD_END)
 
 
 OWNER_PREFIX = "shardlane/"
-"""Owners that answer a hand-over; the client library's versions 1 and 2 would never release."""
+"""Identifies owners that respond to a handover request. Versions 1 and 2 of the KCL do not."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """One shard's row. ``counter`` moves with every write of an owner and never goes back."""
+    """One shard's row. ``counter`` grows with every write by a holder, and never decreases."""
 
     shard_id: str
     counter: int = 0
     owner: str | None = None
-    """None when free."""
+    """None if the lease is free."""
     checkpoint_owner: str | None = None
-    """During a hand-over: who still finishes what it started, while ``owner`` waits."""
+    """During a handover, the previous owner, which drains the shard while ``owner`` waits."""
     checkpoint: Checkpoint = HORIZON
     switches: int = 0
     """Changes of owner since the last checkpoint."""
     parents: frozenset[str] = frozenset()
     children: frozenset[str] = frozenset()
     hash_range: tuple[str, str] | None = None
-    """First and last hash key, decimal."""
+    """The shard's first and last hash key, in decimal digits."""
     stream_created_ms: int | None = None
-    """When the stream was created: tells a stream from an earlier one of its name."""
+    """The stream's creation time, which distinguishes it from an earlier stream of that name."""
     start_ms: int | None = None
-    """Epoch milliseconds (the service's clock) that a start by time is kept at."""
+    """Where a start by time begins to read, in epoch milliseconds on the clock of Kinesis."""
     caught_up_ms: int | None = None
     """When the checkpoint last covered the whole shard, or else when the lease was created (epoch
     milliseconds). It distinguishes an idle shard from one whose records expired unread."""
@@ -94,14 +94,14 @@ class Lease:
     records it reads may be replays."""
 
     def held_by(self, me: str) -> bool:
-        """Whether ``me`` may renew and checkpoint: the owner, or the one handing over."""
+        """Return whether ``me`` is the holder, which alone may renew and checkpoint the lease."""
         if self.checkpoint_owner is None:
             return self.owner == me
         return self.checkpoint_owner == me
 
     @property
     def holder(self) -> str | None:
-        """Whose work the shard is now."""
+        """The owner, or the previous owner during a handover."""
         return self.checkpoint_owner or self.owner
 
     @property
@@ -111,27 +111,30 @@ class Lease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Change:
-    """What a WRITE changes beside the counter."""
+    """What a WRITE changes in addition to the counter."""
 
     checkpoint: Checkpoint | None = None
     start_ms: int | None = None
-    """With a checkpoint at a time, after a seek."""
+    """The start time, after a seek to a position that is a time."""
     caught_up_ms: int | None = None
     seek_ms: int | None = None
     children: frozenset[str] = frozenset()
-    """With the checkpoint SHARD_END."""
+    """The child shards, which are written together with the checkpoint SHARD_END."""
     give_up: bool = False
-    """The last write of this holder: the lease is free, or the next owner's, after it."""
+    """Whether the write releases the lease, which becomes free or passes to the next owner."""
     handing_over: bool = False
-    """How the row looked when this was decided: giving up removes ``checkpoint_owner`` then, and
-    ``owner`` otherwise. A row that looks different refuses it."""
+    """Whether the writer saw a handover in progress. A release then removes ``checkpoint_owner``,
+    and otherwise ``owner``. It is rejected if the row no longer matches."""
 
 
 RENEWAL = Change()
 
 
 def may_write(row: Lease, counter: int, me: str, change: Change) -> bool:
-    """WRITE: nobody wrote in between, the lease is mine, and giving it up means what I think."""
+    """WRITE requires an unchanged counter and that ``me`` holds the lease.
+
+    A release also requires that the writer knows whether a handover is in progress.
+    """
     return (
         row.counter == counter
         and row.held_by(me)
@@ -140,12 +143,12 @@ def may_write(row: Lease, counter: int, me: str, change: Change) -> bool:
 
 
 def may_take(row: Lease, seen: Lease) -> bool:
-    """TAKE: the row is as it was seen."""
+    """TAKE requires that the counter and the owner have not changed since the scan."""
     return row.counter == seen.counter and row.owner == seen.owner
 
 
 def may_hand_off(row: Lease, owner: str) -> bool:
-    """HANDOFF: that owner still has it, and no other hand-over is under way."""
+    """HANDOFF requires that the owner is unchanged and that no handover is in progress."""
     return row.owner == owner and row.checkpoint_owner is None
 
 
@@ -184,7 +187,7 @@ def is_switch(row: Lease, me: str) -> bool:
 
 
 def taken(row: Lease, me: str, stream_created_ms: int, start_ms: int | None) -> Lease:
-    """The row after a TAKE. ``start_ms`` is kept only if the row has none."""
+    """The row after a TAKE. ``start_ms`` is stored only if the row has none."""
     return replace(
         row,
         owner=me,
@@ -197,28 +200,30 @@ def taken(row: Lease, me: str, stream_created_ms: int, start_ms: int | None) -> 
 
 
 def handed_off(row: Lease, me: str) -> Lease:
-    """The row after a HANDOFF: mine once its holder releases it. The counter stands, so that the
-    holder's writes go on."""
+    """The row after a HANDOFF. ``me`` can take the lease once its holder has released it.
+
+    The counter does not change, so the holder's writes still succeed.
+    """
     return replace(row, owner=me, checkpoint_owner=row.owner)
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The write happened; ``row`` is how the lease looks after it."""
+    """The write succeeded. ``row`` is the lease after the write."""
 
     row: Lease
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Its condition did not hold; ``row`` is the lease as it is, None if there is none."""
+    """The write's condition failed. ``row`` is the current lease, or None if there is none."""
 
     row: Lease | None
 
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """Nobody knows whether it happened: a time-out, a server error, a throttle."""
+    """The outcome is unknown, because of a timeout, a server error or throttling."""
 
     reason: str
 
@@ -228,12 +233,12 @@ Answer = Done | Refused | Unknown
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamIdentity:
-    """Which stream the leases are of."""
+    """Identifies the stream to which the leases belong."""
 
     name: str
     arn: str
     created_ms: int
-    """Whole seconds in milliseconds: what DescribeStreamSummary tells."""
+    """In epoch milliseconds. DescribeStreamSummary reports only whole seconds."""
     retention_ms: int = 24 * 3_600_000
     routes_by_key: bool = True
     """False if the stream's RecordDistributionStrategy is AUTO."""
@@ -244,30 +249,34 @@ class StreamIdentity:
 
 
 class LeaseTable(Protocol):
-    """The leases of one stream. Reads are strongly consistent, writes atomic and conditional.
-    Nothing is raised for what a network can do."""
+    """The leases of one stream. Reads are strongly consistent, and writes are conditional.
+
+    Every write is atomic. A network error is returned as ``Unknown`` and is never raised.
+    """
 
     async def scan(self) -> list[Lease] | Unknown:
-        """Every lease of the stream. Raises ``LeaseTableError`` if the table has gone."""
+        """Return the stream's leases. Raises ``LeaseTableError`` if the table was deleted."""
 
     async def create(self, lease: Lease) -> Answer:
-        """CREATE, if there is none of that shard."""
+        """CREATE a lease, unless the shard already has one."""
 
     async def write(self, shard_id: str, counter: int, me: str, change: Change) -> Answer:
-        """WRITE: renewal, checkpoint, release and end, if ``may_write``."""
+        """WRITE a renewal, a checkpoint, a release or the shard's end, if ``may_write``."""
 
     async def take(self, seen: Lease, me: str, start_ms: int | None) -> Answer:
-        """TAKE a lease as it was seen, if ``may_take``; a row without a start time gets this."""
+        """TAKE a lease, if ``may_take``. A row without a start time gets ``start_ms``."""
 
     async def hand_off(self, shard_id: str, owner: str, me: str) -> Answer:
-        """HANDOFF: asks the owner to finish and release it to me, if ``may_hand_off``."""
+        """Request a HANDOFF of the lease from ``owner`` to ``me``, if ``may_hand_off``."""
 
     def owner_check(self, shard_id: str, me: str) -> OwnerCheck | None:
-        """For a transaction elsewhere: the condition that ``me`` holds the lease; None if no other
-        process sees these leases."""
+        """Return the condition that ``me`` holds the lease, for a parking transaction.
+
+        Return None if no other process sees these leases.
+        """
 
     async def delete(self, shard_id: str, counter: int) -> Answer:
-        """Deletes the row, if ``may_delete``; the answer shows it as it was."""
+        """Delete the row, if ``may_delete``. The response contains the deleted row."""
 
 
 class LeaseStore(Protocol):
@@ -278,8 +287,10 @@ class LeaseStore(Protocol):
         """Whether other processes see these leases."""
 
     async def open(self, stream: StreamIdentity, answer_s: float = 2.5) -> LeaseTable:
-        """The leases of a stream; makes the table if need be. ``answer_s``: after that nobody waits
-        for the answer to a request. Raises ``LeaseTableError`` if it cannot be used."""
+        """Return the leases of a stream, and create the table if necessary.
+
+        ``answer_s`` is the request timeout. Raises ``LeaseTableError`` if the table is unusable.
+        """
 
     async def close(self) -> None:
         """Frees connections and threads."""
