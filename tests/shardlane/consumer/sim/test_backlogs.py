@@ -55,7 +55,7 @@ def test_every_shard_continues_beside_backlogs_and_within_the_budget(name, budge
             calls[record.shard_id].append(now_s())
 
         running = start(stage, handle, bounds=Bounds(read_ahead_bytes=budget_mib * MIB))
-        for _ in range(20):
+        for _ in range(60 if busy == 1 else 20):
             put(stage, busy, 1, 1)
             await asyncio.sleep(2)
             assert running._run.channel.usage()["backlog_bytes"] <= budget_mib * MIB

@@ -35,7 +35,8 @@ class Bounds:
         unsettled_records: For each shard, the records from its oldest unsettled one onward.
         unsettled_bytes: For each shard, the payload size of those records.
         read_ahead_records: A shard is read again when fewer of its records are prefetched.
-        read_ahead_bytes: Prefetched payload of all shards, including reads in flight.
+        read_ahead_bytes: Prefetched payload of all shards, including reads in flight. When
+            handlers fall behind, each shard reads only its share of it.
 
     Raises:
         SettingsError: A limit is less than 1.
