@@ -22,6 +22,7 @@ from tests.stacks import test_example, test_other_tools
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.reference_app import STREAM_ARN
 from tests.stacks.test_printed_commands import resolver_of
+from tests.support.permissions import denied, granted, recording
 from tools.check_terraform import RECORDING
 
 QUICK_START = ROOT / "docs/getting-started/lambda.md"
@@ -66,15 +67,23 @@ def services():
 
 
 @pytest.fixture
-def deploy(services, monkeypatch):
+def deploy(services, quick_start, monkeypatch):
+    """The handler's requests must be allowed by the policy of the quick start's function."""
+
     def deploy(environment):
-        for name, value in (services.variables | environment).items():
+        for name, value in (recorder.in_front_of(services.variables) | environment).items():
             monkeypatch.setenv(name, str(value))
         services.create_parking_table(environment["PARKING_TABLE"])
 
-    yield deploy
-    for name in services.dynamodb.list_tables()["TableNames"]:
-        services.dynamodb.delete_table(TableName=name)
+    with recording() as recorder:
+        yield deploy
+    (table,) = services.dynamodb.list_tables()["TableNames"]
+    services.dynamodb.delete_table(TableName=table)
+    app = CloudAssembly(quick_start)
+    own = app.resolved({"Ref": app.one("AWS::DynamoDB::Table").logical_id})
+    calls = {(action, resource.replace(table, own)) for action, resource in recorder.calls}
+    statements = app.one("AWS::IAM::Policy").properties["PolicyDocument"]["Statement"]
+    assert denied(calls, granted(app, statements)) == set()
 
 
 def respond(names, data):
@@ -127,7 +136,10 @@ def test_the_quick_start_deletes_everything_that_its_stack_retains(quick_start):
         for each in CloudAssembly(quick_start).resources
         if each.body.get("DeletionPolicy", "Delete") != "Delete"
     ]
-    deleted = re.findall(r"(?m)^aws (\w+) delete-([\w-]+)", QUICK_START.read_text("utf-8"))
+    page = QUICK_START.read_text("utf-8")
+    assert sorted(re.search(r"contains\('(.*?)'", page)[1].split()) == sorted(retained)
+    # A literal name could be that of a resource which the stack did not create.
+    deleted = re.findall(r"(?m)^aws (\w+) delete-([\w-]+) --[\w-]+ [A-Z_]+$", page)
     assert sorted(each.lower() for each in retained) == sorted(
         f"aws::{service}::{kind.replace('-', '')}" for service, kind in deleted
     )

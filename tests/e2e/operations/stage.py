@@ -27,6 +27,7 @@ from tests.lab.aws.synthesized_app import (
     ref,
     stream,
 )
+from tests.support.permissions import Recorder
 
 STREAM, TABLE, CONSUMER = "order-events", "order-events-parking", "billing"
 HANDLERS = """
@@ -191,15 +192,29 @@ def eventually(look: Callable[[], Any], within_s: float = 60.0) -> Any:
     return found
 
 
+class RecordedStack(LocalStack):
+    """Only the functions reach the services through the recorder."""
+
+    def __init__(self, template, recorder, **options):
+        super().__init__(template, **options)
+        self._recorder = recorder
+
+    def _endpoints(self):
+        return self._recorder.in_front_of(super()._endpoints())
+
+    def variables(self):
+        return super().variables() | super()._endpoints()
+
+
 @contextmanager
-def running(folder: Path) -> Iterator[Stage]:
+def running(folder: Path, recorder: Recorder) -> Iterator[Stage]:
     """The stack runs in a thread with a loop of its own: commands block."""
     mended = template(folder)
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     lines: list[tuple[str, str]] = []
-    stack = LocalStack(read_assembly(folder), on_log=lambda *line: lines.append(line))
+    stack = RecordedStack(read_assembly(folder), recorder, on_log=lambda *line: lines.append(line))
     try:
         asyncio.run_coroutine_threadsafe(stack.__aenter__(), loop).result(120)
         try:
