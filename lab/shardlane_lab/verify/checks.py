@@ -147,9 +147,15 @@ def hang_and_crash_are_parked(evidence: Evidence) -> Iterator[Finding]:
 
 def outage_is_survived(evidence: Evidence) -> Iterator[Finding]:
     records = evidence.with_fault(PARK_FAN_OUT, "outage")
-    retries = sum(each.reported in records for each in evidence.deliveries(PARK_FAN_OUT))
+    deliveries = evidence.deliveries(PARK_FAN_OUT)
+    retries = sum(each.reported in records for each in deliveries)
+    delays_ns = [
+        y.started_ns - x.ended_ns for x, y in pairwise(deliveries) if x.reported in records
+    ]
     keys = list(evidence.parked[PARK_FAN_OUT].values()).count("Outage")
     observed = f"{keys} of {KEYS} keys parked, {retries} retries in {evidence.plan.outage_s:g} s"
+    if delays_ns:
+        observed += f"; the longest delay before a retry was {max(delays_ns) / 1e9:.1f} s"
     holds = keys <= MAX_OUTAGE_KEYS if keys or retries else None
     yield Finding(f"At most {MAX_OUTAGE_KEYS} keys are parked", holds, observed)
     yield from _complete_and_ordered(evidence, PARK_FAN_OUT)

@@ -31,6 +31,9 @@ class Delivery:
     """One invocation of the probe."""
 
     request: str
+    started_ns: int
+    ended_ns: int
+    """The time of its last log line."""
     source: str
     records: list[int]
     event_id: str
@@ -94,7 +97,9 @@ class Evidence:
         merged: dict[str, Event] = defaultdict(dict)
         for each in self.events(label):
             if each["source"] == source and each["probe"] != "handled":
-                merged[each["invocation"]] |= each | {"last_event": each["probe"]}
+                merged[each["invocation"]].setdefault("started_ns", each["at_ns"])
+                last = {"last_event": each["probe"], "ended_ns": each["at_ns"]}
+                merged[each["invocation"]] |= each | last
         names = {each.name for each in fields(Delivery)}
         return [
             Delivery(**{name: each[name] for name in names & each.keys()})

@@ -26,8 +26,8 @@ SLOW = range(18)
 class Probe:
     """Writes the lines of ``functions/probe`` into one consumer's log."""
 
-    def __init__(self, evidence, label):
-        self.lines, self._numbers = evidence.lines[label], count(1)
+    def __init__(self, evidence, label, numbers=None):
+        self.lines, self._numbers = evidence.lines[label], numbers or count(1)
 
     def invoke(self, records, handled=(), source="mapping", ending="end", notes=0, reported=None):
         request = f"request-{next(self._numbers):04}"

@@ -8,7 +8,7 @@ from shardlane_lab.verify.checks import ASSUMPTIONS
 from shardlane_lab.verify.evidence import Transition
 from shardlane_lab.verify.plan import KEYS, PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT
 from shardlane_lab.verify.report import NOT_CHECKED, PARTLY_CHECKED, PASSED, report, statuses
-from tests.lab.verify.passing_evidence import CRASH, SENT, passing_evidence
+from tests.lab.verify.passing_evidence import CRASH, OUTAGE, SENT, Probe, passing_evidence
 from tests.lab.verify.runs import failed
 
 
@@ -175,6 +175,17 @@ def test_a_note_that_misses_the_table_is_reported_but_is_no_failure(evidence):
     )
     assert not failed(evidence)
     assert "2 notes, 1 copies not written" in " ".join(report("", evidence, [], "").split())
+
+
+def test_the_report_has_the_longest_delay_before_a_retry(evidence):
+    # Each invocation has a request ID, a start and an end. The last gap follows a success.
+    seconds = (1, 1, 2, 2, 4, 5, 3, 13, 14, 4, 99, 100)
+    probe = Probe(evidence, PARK_FAN_OUT, numbers=(each * 10**9 for each in seconds))
+    for reported in (OUTAGE, OUTAGE, None, None):
+        probe.invoke([OUTAGE], reported=reported)
+    assert "the longest delay before a retry was 8.0 s" in " ".join(
+        report("", evidence, [], "").split()
+    )
 
 
 def test_a_resume_may_repeat_the_last_batch(evidence):
