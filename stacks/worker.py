@@ -15,8 +15,9 @@ from aws_cdk import aws_iam as iam
 from aws_cdk import aws_logs as logs
 from constructs import Construct
 
-from stacks.acknowledged import FROM_ECR, any_registration
+from stacks.acknowledged import FROM_ECR
 from stacks.constructs import LotPart
+from stacks.constructs.acknowledgments import acknowledge_wildcard
 from stacks.constructs.function import retain_days
 from stacks.constructs.stream_source import READ_CONSUMER, READ_STREAM
 from stacks.settings import StageSettings
@@ -204,7 +205,8 @@ class Worker(Construct):
             # Kinesis authorizes a lookup by name on the ARN without its timestamp, and a consumer
             # that is registered again has a new timestamp.
             named = f"{stream.stream_arn}/consumer/{consumer.stream_consumer_name}"
-            Validations.of(role).acknowledge(any_registration(Stack.of(self), f"{named}:*"))
+            reason = "The wildcard matches only the creation time of one named stream consumer."
+            acknowledge_wildcard(role, f"{named}:*", reason)
             statements += [
                 (FIND_CONSUMER, stream.stream_arn),
                 (READ_CONSUMER, consumer.stream_consumer_arn),

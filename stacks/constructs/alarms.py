@@ -26,6 +26,7 @@ from .metrics import (
     worker_metric,
 )
 from .pause import MAX_WINDOW_MIN, Pause, in_words
+from .pause_checks import DeadAlarmCheck
 from .validation import require_integer
 
 MORE_THAN = cloudwatch.ComparisonOperator.GREATER_THAN_THRESHOLD
@@ -342,6 +343,8 @@ class ConsumerAlarms(AlarmGroup):
             self._dead()
         if watched.stream_consumer_name is not None:
             self._fan_out_if_same_account(watched.stream_name, watched.stream_consumer_name)
+        if "dead" in self.by_name:
+            self.node.add_validation(DeadAlarmCheck(self.by_name["dead"]))
 
     def _mapping_failures(self) -> None:
         self.add(

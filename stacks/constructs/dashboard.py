@@ -14,6 +14,7 @@ from constructs import Construct
 from .alarms import AlarmGroup
 from .keyed_consumer import KeyedConsumer
 from .metrics import Watched, behind_latest, metric, stream_metric
+from .pause_checks import top_level_stack
 
 WIDTH = 24
 ALARMS_PER_LINE = 4
@@ -55,8 +56,8 @@ class SectionedDashboard(Construct):
 
     def _by_name_if_exported(self, alarm: cloudwatch.Alarm) -> cloudwatch.IAlarm:
         """A pause renames the alarm, which fails while another stack imports its ARN."""
-        owner = _top_level_stack(alarm)
-        if owner is _top_level_stack(self) or owner.environment != Stack.of(self).environment:
+        owner = top_level_stack(alarm)
+        if owner is top_level_stack(self) or owner.environment != Stack.of(self).environment:
             return alarm
         owner.export_value(alarm.alarm_arn)  # The dashboard of an earlier release imports it.
         name = cast(cloudwatch.CfnAlarm, alarm.node.default_child).alarm_name
@@ -66,11 +67,6 @@ class SectionedDashboard(Construct):
         heading = cloudwatch.TextWidget(markdown=f"## {title}", width=WIDTH, height=1)
         self.dashboard.add_widgets(heading)
         self.dashboard.add_widgets(*graphs)
-
-
-def _top_level_stack(construct: Construct) -> Stack:
-    stack = Stack.of(construct)
-    return _top_level_stack(stack.nested_stack_parent) if stack.nested_stack_parent else stack
 
 
 class ConsumerDashboard(SectionedDashboard):

@@ -193,7 +193,9 @@ class KeyedConsumer(Construct):
             *self.source.grant_read(function),
             *self.part.lot.grant(function),
         ):
-            grant.apply_before(self.mapping)
+            # The CDK cannot depend on a key policy. The role's policy already refers to the key.
+            if not any("kms:Decrypt" in each.actions for each in grant.resource_statements):
+                grant.apply_before(self.mapping)
 
     def _join(
         self,

@@ -11,6 +11,7 @@ from aws_cdk import aws_s3 as s3
 from aws_cdk import aws_sqs as sqs
 from constructs import Construct
 
+from .acknowledgments import acknowledge_dead_letter_queue, acknowledge_wildcard
 from .private_bucket import PrivateBucket
 
 
@@ -52,6 +53,7 @@ class OnFailureQueue(sqs.Queue):
             retention_period=Duration.days(retention_days),
             removal_policy=removal_policy,
         )
+        acknowledge_dead_letter_queue(self)
 
 
 class OnFailureBucket(PrivateBucket):
@@ -115,6 +117,8 @@ def grant_delivery(
                 ("s3:ListBucket", bucket.bucket_arn),
             )
         ]
+        reason = "Lambda requires s3:PutObject on the whole on-failure bucket."
+        acknowledge_wildcard(function, bucket.arn_for_objects("*"), reason)
         key = bucket.encryption_key
     if key is not None:
         grants.append(key.grant(function, "kms:Decrypt", "kms:GenerateDataKey"))

@@ -1,4 +1,4 @@
-"""Warns at synthesis when a function's code or layers were built for another runtime.
+"""Warns at synthesis when a function's code or layers do not suit its runtime or shardlane.
 
 The checks are validations, which run after all aspects. Resolving a function's layers any earlier
 would freeze the list, and a layer that an aspect adds later would be missing from the template.
@@ -7,7 +7,7 @@ would freeze the list, and a layer that an aspect adds later would be missing fr
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
@@ -17,14 +17,16 @@ from aws_cdk import aws_lambda as lambda_
 from constructs import IConstruct, IValidation
 
 from .extension_modules import foreign_modules
+from .wheels import Wheel, installed_wheels
 
 _UV_MACHINES = {"x86_64": "x86_64", "arm64": "aarch64"}
 _AMAZON_LINUX_2 = ("python3.8", "python3.9", "python3.10", "python3.11")
+MIN_POWERTOOLS = (3, 37)
 
 
 @jsii.implements(IValidation)
 class ExtensionCheck:
-    """Checks the compiled modules in the local code and layers of a function."""
+    """Checks the packages in the local code and layers of a function."""
 
     def __init__(self, function: lambda_.IFunction) -> None:
         self._function = function
@@ -37,9 +39,13 @@ class ExtensionCheck:
         architecture = str((Stack.of(resource).resolve(resource.architectures) or ["x86_64"])[0])
         if not re.fullmatch(r"python3\.\d+", runtime) or architecture not in _UV_MACHINES:
             return []
-        if foreign := foreign_modules(_assets_of(resource), runtime, architecture):
-            text = _extension_warning(foreign, runtime, architecture)
-            Annotations.of(self._function).add_warning_v2("shardlane:extension-module", text)
+        assets, warn = _assets_of(resource), Annotations.of(self._function).add_warning_v2
+        wheels = [each for asset in assets for each in installed_wheels(asset, runtime)]
+        foreign = foreign_modules(assets, runtime, architecture)
+        if problem := _describe_foreign(foreign) or _describe_glibc(wheels, runtime):
+            warn("shardlane:extension-module", _extension_warning(problem, runtime, architecture))
+        if text := _powertools_warning(wheels):
+            warn("shardlane:old-powertools", text)
         return []
 
 
@@ -68,15 +74,42 @@ class BytecodeCheck:
         return []
 
 
-def _extension_warning(foreign: dict[str, str], runtime: str, architecture: str) -> str:
+def _describe_foreign(foreign: dict[str, str]) -> str | None:
+    if not foreign:
+        return None
     file, built_for = next(iter(foreign.items()))
     others = f" ({len(foreign)} modules are affected)" if len(foreign) > 1 else ""
+    return f"{file} was built for {built_for}{others}. Its import will fail on AWS."
+
+
+def _describe_glibc(wheels: list[Wheel], runtime: str) -> str | None:
+    available = 26 if runtime in _AMAZON_LINUX_2 else 34
+    for name, version, needed in wheels:
+        if needed > available:
+            return (
+                f"{name} {version} was built for glibc 2.{needed}, and that runtime has "
+                f"2.{available}. Its import can fail on AWS."
+            )
+    return None
+
+
+def _powertools_warning(wheels: list[Wheel]) -> str | None:
+    used = next((each.version for each in wheels if each.name == "aws_lambda_powertools"), None)
+    if used is None or tuple(map(int, re.findall(r"\d+", used)[:2])) >= MIN_POWERTOOLS:
+        return None
+    return (
+        f"The function's code or layers provide Powertools {used}, but shardlane requires "
+        f"{'.'.join(map(str, MIN_POWERTOOLS))} or later. Upgrade that copy, or remove it and use "
+        "the one in ShardlaneLayer."
+    )
+
+
+def _extension_warning(problem: str, runtime: str, architecture: str) -> str:
     glibc = "2_17" if runtime in _AMAZON_LINUX_2 else "2_34"
     return (
-        f"The function uses {runtime} on {architecture}, but {file} was built for "
-        f"{built_for}{others}. Its import will fail on AWS. Before you deploy, install the "
-        "packages into an empty folder with `uv pip install --target FOLDER -r requirements.txt "
-        f"--only-binary :all: --python-version {runtime.removeprefix('python')} "
+        f"The function uses {runtime} on {architecture}, but {problem} Before you deploy, install "
+        "the packages into an empty folder with `uv pip install --target FOLDER -r "
+        f"requirements.txt --only-binary :all: --python-version {runtime.removeprefix('python')} "
         f"--python-platform {_UV_MACHINES[architecture]}-manylinux_{glibc}`."
     )
 
@@ -86,16 +119,20 @@ def _constructs_near(construct: IConstruct) -> Sequence[IConstruct]:
     return cast(Stage, Stage.of(construct)).node.find_all()
 
 
-def _assets_of(function: lambda_.CfnFunction) -> Iterator[Path]:
-    """Yields the staged folders and archives of the function's code and layers."""
-    constructs = _constructs_near(function)
-    locations = str(Stack.of(function).resolve(function.code))
-    for layer in constructs:
-        if isinstance(layer, lambda_.CfnLayerVersion) and _uses(function, layer):
-            locations += str(Stack.of(layer).resolve(layer.content))
-    for staging in constructs:
-        if isinstance(staging, AssetStaging) and staging.asset_hash in locations:
-            yield Path(staging.absolute_staged_path)
+def _assets_of(function: lambda_.CfnFunction) -> list[Path]:
+    """Returns the staged folders and archives of the function's code and layers, in the order in
+    which they take precedence: the code, and then the layers from last to first."""
+    constructs, stack = _constructs_near(function), Stack.of(function)
+    layers = [
+        x for x in constructs if isinstance(x, lambda_.CfnLayerVersion) and _uses(function, x)
+    ]
+    layers.sort(key=lambda each: -stack.resolve(function.layers).index(stack.resolve(each.ref)))
+    locations = str(
+        [stack.resolve(function.code), *(Stack.of(x).resolve(x.content) for x in layers)]
+    )
+    staged = [x for x in constructs if isinstance(x, AssetStaging) and x.asset_hash in locations]
+    staged.sort(key=lambda each: locations.index(each.asset_hash))
+    return [Path(each.absolute_staged_path) for each in staged]
 
 
 def _uses(function: lambda_.CfnFunction, layer: lambda_.CfnLayerVersion) -> bool:

@@ -12,6 +12,7 @@ from aws_cdk import aws_kms as kms
 from aws_cdk import aws_s3 as s3
 from constructs import Construct
 
+from .acknowledgments import acknowledge_wildcard
 from .compat import SeparateGrants
 from .private_bucket import PrivateBucket
 
@@ -109,7 +110,10 @@ class ParkingLot(Construct, SeparateGrants):
         """Grants the permissions to park and redrive records."""
         access = [(PARK_AND_REDRIVE, self.table.table_arn)]
         if self.bucket is not None:
-            access.append((USE_PAYLOADS, self.bucket.arn_for_objects("shardlane/*")))
+            payloads = self.bucket.arn_for_objects("shardlane/*")
+            access.append((USE_PAYLOADS, payloads))
+            reason = "Each parked payload is a separate object below this prefix of one bucket."
+            acknowledge_wildcard(grantee, payloads, reason)
         grants = [
             iam.Grant.add_to_principal(grantee=grantee, actions=actions, resource_arns=[arn])
             for actions, arn in access

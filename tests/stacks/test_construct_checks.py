@@ -23,7 +23,14 @@ from aws_cdk import (
 
 from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
-from stacks.constructs import AlarmProps, AlarmTopic, ConsumerDashboard, KeyedConsumer, MappingProps
+from stacks.constructs import (
+    AlarmProps,
+    AlarmTopic,
+    ConsumerDashboard,
+    KeyedConsumer,
+    MappingProps,
+    ParkingLot,
+)
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
 from tests.stacks.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN, STREAM_ARN
 
@@ -162,6 +169,8 @@ def made(tmp_path_factory):
         function = new_function(stack, vpc=vpc)
         connect(function if name == "vpc" else function.add_alias("live"))
     connect(imported(Stack(app, "imported")))
+    key = aws_kms.Key(stack := Stack(app, "imported-with-key"), "Key")
+    connect(imported(stack), consumer=ParkingLot(stack, "Lot", key=key).part("billing"))
     connect(imported(Stack(app, "same-environment"), same_environment=True))
     for name in ("own-key", "own-topic", "imported-key"):
         stack = Stack(app, name)
@@ -348,6 +357,13 @@ def test_the_schedule_may_invoke_an_imported_function(made, name):
     permission = stack.one("AWS::Lambda::Permission", FunctionName=FUNCTION_ARN).properties
     assert permission["Principal"] == "events.amazonaws.com"
     assert stack.follow(permission["SourceArn"]) == (stack.one("AWS::Events::Rule"), "Arn")
+
+
+def test_an_imported_function_may_use_the_apps_key_before_its_mapping_starts(made):
+    stack = made.stack("imported-with-key")
+    policy = stack.one("AWS::IAM::Policy")
+    assert stack.one("AWS::KMS::Key").logical_id in json.dumps(policy.properties)
+    assert policy.logical_id in stack.one("AWS::Lambda::EventSourceMapping").body["DependsOn"]
 
 
 @pytest.mark.parametrize("stack", ["own-key", "own-topic"])

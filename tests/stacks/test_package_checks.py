@@ -1,5 +1,6 @@
 """Synthesis warns about code and layers that were built for another runtime."""
 
+import re
 import shutil
 import sys
 
@@ -98,6 +99,21 @@ def assembly(tmp_path_factory):
     exec(guide_block("python", '"Dependencies"'), names | {"aws_lambda": lambda_})
     Aspects.of(consumer("Late", right)).add(AddLayer(foreign))
 
+    def wheel(folder, *platforms):
+        tags = "".join(f"Tag: cp311-cp311-{each}\n" for each in platforms or ["any"])
+        files = {f"python/{folder}.dist-info/WHEEL": tags.encode()}
+        source = lambda_.Code.from_asset(str(write_files(tmp_path_factory.mktemp("wheel"), files)))
+        return lambda_.LayerVersion(stack, folder, code=source)
+
+    inline, older = lambda_.Code.from_inline("b = print"), lambda_.Runtime.PYTHON_3_11
+    recent = wheel("numpy-2.4.6", "manylinux_2_27_x86_64", "manylinux_2_28_x86_64")
+    portable = wheel("numpy-2.2.6", "manylinux2014_x86_64", "manylinux_2_28_x86_64")
+    consumer("Glibc", inline, runtime=older, layers=[recent])
+    consumer("Portable", inline, runtime=older, layers=[portable])
+    powertools = [wheel(f"aws_lambda_powertools-{each}") for each in ("2.43.1", "3.100.0")]
+    consumer("Upgraded", inline, layers=[*powertools, recent])
+    consumer("Downgraded", inline, layers=powertools[::-1])
+
     local = getattr(lambda_.Runtime, f"PYTHON_3_{sys.version_info.minor}")
     other = next(
         each
@@ -119,10 +135,26 @@ def warnings(assembly, warning_id):
 
 def test_synthesis_warns_about_the_code_and_layers_of_a_consumer(assembly):
     found = warnings(assembly, "shardlane:extension-module")
-    assert set(found) == {"app/Old", "app/Arm", "app/Inner/Nested", "app/Late", "documented/Guide"}
+    assert set(found) == {
+        "app/Old",
+        "app/Arm",
+        "app/Inner/Nested",
+        "app/Late",
+        "app/Glibc",
+        "documented/Guide",
+    }
+    assert "numpy 2.4.6 was built for glibc 2.27, and that runtime has 2.26." in found["app/Glibc"]
     assert f"python3.13 on x86_64, but {OLD} was built for python3.11." in found["app/Old"]
     assert "--python-version 3.13 --python-platform aarch64-manylinux_2_34" in found["app/Arm"]
     assert f"python/{OLD}" in found["app/Late"]
+
+
+def test_synthesis_warns_if_the_last_copy_of_powertools_is_too_old(assembly):
+    ((path, text),) = warnings(assembly, "shardlane:old-powertools").items()
+    project = (ROOT / "pyproject.toml").read_text("utf-8")
+    minimum = re.search(r"aws-lambda-powertools>=([\d.]+)", project)[1]
+    assert path == "app/Downgraded"
+    assert f"Powertools 2.43.1, but shardlane requires {minimum} or later" in text
 
 
 def test_the_warning_has_the_command_of_the_guide(assembly):

@@ -2,17 +2,30 @@
 
 import dataclasses
 import json
+import re
 
 import pytest
-from aws_cdk import App, Duration, Environment, Stack, aws_kinesis, aws_lambda
+from aws_cdk import (
+    App,
+    CfnOutput,
+    Duration,
+    Environment,
+    NestedStack,
+    Stack,
+    aws_cloudwatch,
+    aws_kinesis,
+    aws_lambda,
+)
 from aws_cdk.aws_lambda_event_sources import KinesisEventSource
 
+from shardlane_lab.aws.assembly import synthesis_warnings
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
 from stacks.constructs import AlarmProps, ConsumerDashboard, KeyedConsumer, MappingProps
 from stacks.settings import stage_settings
 from stacks.synth import SettingsError
+from tests.e2e.docs.commands import check
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
 from tests.stacks.deployment import conflicts, replaced
 from tests.stacks.reference_app import ACCOUNT, FOREIGN_FAN_OUT_ARN, REGION
@@ -32,6 +45,28 @@ def connect(stack, *, function=None, hours=24, original=None, mapping=None, **ar
     return KeyedConsumer(
         stack, "Orders", consumer="billing", mapping=MappingProps(**mapping or {}), **arguments
     )
+
+
+def add_uses_of_the_dead_alarm(app):
+    def alarms(name):
+        return connect(Stack(app, name)).alarms.by_name
+
+    def composite(stack, alarm):
+        aws_cloudwatch.CompositeAlarm(stack, "Down", alarm_rule=alarm)
+
+    widget = aws_cloudwatch.AlarmStatusWidget(alarms=[alarms("imported")["dead"]])
+    aws_cloudwatch.Dashboard(Stack(app, "team"), "Dashboard", widgets=[[widget]])
+    nested = connect(NestedStack(Stack(app, "parent"), "Inner")).alarms.by_name["dead"]
+    CfnOutput(Stack(app, "reader"), "Name", value=nested.alarm_name)
+    composite(Stack.of(dead := alarms("combined")["dead"]), dead)
+    alarms("named")
+    by_name = aws_cloudwatch.Alarm.from_alarm_name
+    composite(stack := Stack(app, "paging"), by_name(stack, "Dead", "named-billing-dead"))
+    dead = alarms("exported")["dead"]
+    CfnOutput(Stack.of(dead), "Dead", value=dead.alarm_arn, export_name="dead")
+    harmless = alarms("harmless")
+    CfnOutput(Stack.of(harmless["dead"]), "Dead", value=harmless["dead"].alarm_arn)
+    composite(Stack(app, "other-alarm"), harmless["failed"])
 
 
 @pytest.fixture(scope="module")
@@ -64,6 +99,7 @@ def made(tmp_path_factory):
     first = connect(stack, function=function, alarms=None, paused=True)
     arguments = {"function": function, "consumer": first.part, "alarms": None}
     KeyedConsumer(stack, "Second", source=aws_kinesis.Stream(stack, "Refunds"), **arguments)
+    add_uses_of_the_dead_alarm(app)
     app.synth()
     return CloudAssembly(folder)
 
@@ -158,6 +194,19 @@ def test_a_dashboard_in_another_stack_does_not_import_the_alarm_that_a_pause_ren
     assert "watched-billing-paused" in imports
     assert "Alarmsdead" not in imports
     assert "Alarmsdead" in json.dumps(made.templates["watched"]["Outputs"]), "0.5 imports it"
+
+
+def test_a_use_of_the_dead_alarm_gets_a_warning_before_any_pause(made):
+    found = list(synthesis_warnings(made.folder, "shardlane:dead-alarm-in-use"))
+    assert dict(re.match(r"(\w+)/.* is used by (.*?)\. ", each).groups() for each in found) == {
+        "imported": "the stack team",
+        "parent": "the stack reader",
+        "combined": "the composite alarm combined/Down",
+        "named": "the composite alarm paging/Down",
+        "exported": "the export exported/Dead",
+    }
+    for command in re.findall("`(aws .*?)`", found[0]):
+        check(command)
 
 
 def test_a_pause_at_latest_gets_a_warning(made):

@@ -61,6 +61,15 @@ def test_commands_in_log_lines_and_errors_are_complete():
         check_complete(each)
 
 
+@pytest.mark.parametrize("page", ["getting-started/lambda", "guides/cdk", "operations/runbooks"])
+def test_commands_of_the_operators_pages_are_complete(page):
+    text = (ROOT / "docs" / f"{page}.md").read_text("utf-8")
+    commands = re.findall(r"(?m)(?:^|`)((?:shardlane|aws \w+) [\w-]+ --[^`>\n]+)", text)
+    assert commands
+    for each in commands:
+        check_complete(each.removesuffix("--query \\"))
+
+
 def alarm_commands(descriptions):
     commands = {each for text in descriptions for each in COMMAND.findall(text)}
     for each in commands:

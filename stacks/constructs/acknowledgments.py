@@ -1,0 +1,52 @@
+"""Acknowledges the cdk-nag findings that the constructs cause. It does not need cdk-nag."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import jsii
+from aws_cdk import Acknowledgment, Stack, Validations
+from aws_cdk import aws_iam as iam
+from constructs import IConstruct, IValidation
+
+
+def acknowledge_dead_letter_queue(queue: IConstruct) -> None:
+    reason = "The on-failure queue is itself the dead-letter queue of the event source mapping."
+    rules = ("AwsSolutions::AwsSolutions-SQS3", "Serverless::Serverless-SQSRedrivePolicy")
+    Validations.of(queue).acknowledge(*(Acknowledgment(id=each, reason=reason) for each in rules))
+
+
+def acknowledge_wildcard(grantee: iam.IGrantable, arn: str, reason: str) -> None:
+    """Accepts one resource with a wildcard in a role's policies, and no other."""
+    role = cast(IConstruct, grantee.grant_principal)
+    if hasattr(role, "node"):  # A principal need not be a construct.
+        role.node.add_validation(_Wildcard(role, arn, reason))
+
+
+@jsii.implements(IValidation)
+class _Wildcard:
+    """The finding's ID contains the resolved ARN. For a resource of another stack, that is known
+    only at the end of synthesis."""
+
+    def __init__(self, role: IConstruct, arn: str, reason: str) -> None:
+        self._role, self._arn, self._reason = role, arn, reason
+
+    def validate(self) -> list[str]:
+        resource = _flattened(Stack.of(self._role).resolve(self._arn))
+        rule = f"AwsSolutions::AwsSolutions-IAM5[Resource::{resource}]"
+        Validations.of(self._role).acknowledge(Acknowledgment(id=rule, reason=self._reason))
+        return []
+
+
+def _flattened(value: object) -> str:
+    """Writes a value as cdk-nag reports it."""
+    match value:
+        case {"Fn::Join": [str(separator), list(parts)]}:
+            return separator.join(map(_flattened, parts))
+        case {"Fn::GetAtt": [resource, attribute]}:
+            return f"<{resource}.{attribute}>"
+        case {"Fn::ImportValue": name}:
+            return _flattened(name)
+        case {"Ref": name}:
+            return f"<{name}>"
+    return str(value)

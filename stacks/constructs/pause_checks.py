@@ -1,0 +1,79 @@
+"""Warns at synthesis about uses of the ``dead`` alarm, which a pause replaces."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import cast
+
+import jsii
+from aws_cdk import Annotations, CfnOutput, Stack, Stage
+from aws_cdk import aws_cloudwatch as cloudwatch
+from constructs import IConstruct, IValidation
+
+
+@jsii.implements(IValidation)
+class DeadAlarmCheck:
+    """An export cannot change while a stack imports it, and CloudWatch does not delete an alarm
+    that a composite alarm uses. A validation runs after the CDK has resolved such references."""
+
+    def __init__(self, alarm: cloudwatch.Alarm) -> None:
+        self._alarm = alarm
+        self._resource = cast(cloudwatch.CfnAlarm, alarm.node.default_child)
+        self._references = (self._resource.ref, self._resource.attr_arn)
+
+    def validate(self) -> list[str]:
+        if users := list(self._users()):
+            Annotations.of(self._alarm).add_warning_v2(
+                "shardlane:dead-alarm-in-use",
+                f"The dead alarm is used by {' and '.join(users)}. A pause or a resume replaces "
+                "this alarm, so that deployment can fail. Use an alarm of your own on the same "
+                "metric instead. To pause without a deployment, run `aws lambda "
+                "update-event-source-mapping --uuid UUID --no-enabled` and `aws events "
+                "disable-rule --name RULE`.",
+            )
+        return []
+
+    def _users(self) -> Iterator[str]:
+        for each in cast(Stage, Stage.of(self._alarm)).node.find_all():
+            if isinstance(each, Stack) and self._is_imported_by(each):
+                yield f"the stack {each.node.path}"
+            elif isinstance(each, cloudwatch.CfnCompositeAlarm) and self._is_in_rule(each):
+                yield f"the composite alarm {each.node.path.removesuffix('/Resource')}"
+            elif isinstance(each, CfnOutput) and self._is_exported_by(each):
+                yield f"the export {each.node.path}"
+
+    def _is_imported_by(self, stack: Stack) -> bool:
+        """A reference that a stack does not use resolves as it does in the alarm's stack."""
+        if top_level_stack(stack) is top_level_stack(self._alarm):
+            return False
+        own = Stack.of(self._alarm)
+        return any(stack.resolve(each) != own.resolve(each) for each in self._references)
+
+    def _is_in_rule(self, composite: cloudwatch.CfnCompositeAlarm) -> bool:
+        if self._is_in(composite, composite.alarm_rule):
+            return True
+        name = re.sub("paused$", "dead", str(self._resource.alarm_name))
+        rule = _resolved(composite, composite.alarm_rule)
+        return bool(re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", rule))
+
+    def _is_exported_by(self, output: CfnOutput) -> bool:
+        """The CDK's own exports matter only if a stack imports them."""
+        is_generated = cast(IConstruct, output.node.scope).node.id == "Exports"
+        return bool(output.export_name) and not is_generated and self._is_in(output, output.value)
+
+    def _is_in(self, user: IConstruct, value: object) -> bool:
+        """Another stack can have a resource with the same logical ID, so it never matches."""
+        if Stack.of(user) is not Stack.of(self._alarm):
+            return False
+        return any(_resolved(user, each) in _resolved(user, value) for each in self._references)
+
+
+def _resolved(scope: IConstruct, value: object) -> str:
+    return json.dumps(Stack.of(scope).resolve(value))
+
+
+def top_level_stack(construct: IConstruct) -> Stack:
+    stack = Stack.of(construct)
+    return top_level_stack(stack.nested_stack_parent) if stack.nested_stack_parent else stack

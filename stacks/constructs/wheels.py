@@ -1,0 +1,43 @@
+"""Reads which Python packages are installed in a function's code or layer."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+_WHEEL_FILE = re.compile(
+    r"(?:python/(?:lib/(?P<runtime>python3\.\d+)/site-packages/)?)?"
+    r"(?P<name>[^/-]+)-(?P<version>[^/-]+)\.dist-info/WHEEL"
+)
+_MANYLINUX = re.compile(r"manylinux_2_(\d+)_")
+_LEGACY_MANYLINUX = re.compile(r"manylinux\d")
+
+
+class Wheel(NamedTuple):
+    name: str
+    version: str
+    glibc_minor: int
+    """The package was built for glibc 2.N or later. It is 0 if every runtime qualifies."""
+
+
+def installed_wheels(asset: Path, runtime: str) -> Iterator[Wheel]:
+    """Yields the packages that the runtime finds in a folder or ZIP file."""
+    for path, text in _wheel_files(asset):
+        found = _WHEEL_FILE.fullmatch(path)
+        if found and found["runtime"] in (None, runtime):
+            minors = [] if _LEGACY_MANYLINUX.search(text) else _MANYLINUX.findall(text)
+            yield Wheel(found["name"], found["version"], min(map(int, minors), default=0))
+
+
+def _wheel_files(asset: Path) -> Iterator[tuple[str, str]]:
+    if asset.is_dir():
+        for path in sorted(asset.rglob("*.dist-info/WHEEL")):
+            yield path.relative_to(asset).as_posix(), path.read_text("utf-8", "replace")
+    elif zipfile.is_zipfile(asset):
+        with zipfile.ZipFile(asset) as archive:
+            for name in archive.namelist():
+                if name.endswith(".dist-info/WHEEL"):
+                    yield name, archive.read(name).decode("utf-8", "replace")
