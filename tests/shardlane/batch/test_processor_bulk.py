@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, PartialFailure, SettingsError
 from tests.support.entries import Context, event_of, reported
+from tests.support.ledger import Ledger
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
 
@@ -153,6 +154,65 @@ def test_a_long_outage_is_not_split(workers):
         app.function(table.insert)(event_from([(f"k{n}", {"n": n}) for n in range(100)]), Context())
         app.clock.now_s += 10
     assert len(table.calls) <= 100
+
+
+def test_a_process_waits_only_for_the_first_record_that_looks_like_an_outage():
+    app, table = Deployment(bulk_size=8, draw=lambda: 0.0), Table([5, 14], TimeoutError)
+    function = app.function(table.insert)
+    first, second = (
+        event_from([(f"k{n}", {"n": n}) for n in range(at, at + 8)], at) for at in (0, 8)
+    )
+    assert reported(function(first, Context())) == 0
+    app.clock.now_s += 15
+    assert reported(function(first, Context())) is None
+    assert reported(function(second, Context())) is None
+    assert app.parked() == {"k5": 1, "k14": 1}
+
+    # In an outage, the probe fails too, and its record is not blamed.
+    table.bad, table.calls = set(range(16, 24)), []
+    third = event_from([(f"k{n}", {"n": n}) for n in range(16, 24)], 16)
+    assert reported(function(third, Context())) == 16
+    assert (table.calls, len(app.parked())) == ([list(range(16, 24)), [16]], 2)
+
+
+@pytest.mark.parametrize("policy", ["stop", "drop", "park"])
+@pytest.mark.parametrize(("workers", "is_async"), [(1, False), (4, False), (4, True)])
+def test_probes_keep_the_order_of_each_key(policy, workers, is_async):
+    for seed in range(6):
+        rng = random.Random(seed)
+        keys = rng.choices("abcdefghijkl"[: rng.randint(1, 12)], k=120)
+        ledger, lock, max_rows = Ledger(keys), threading.Lock(), rng.choice([3, 100])
+        bad = set(rng.sample(range(120), 4 if policy == "park" else 0))
+
+        def insert(records, bad=bad, ledger=ledger, lock=lock, max_rows=max_rows, rng=rng):
+            rows = [record.json() for record in records]
+            with lock:
+                if len(rows) > max_rows or bad.intersection(rows) or rng.random() < 0.1:
+                    raise ConnectionError
+                for row in rows:
+                    ledger.commit(row)
+
+        async def insert_async(records, insert=insert):
+            await asyncio.sleep(0)
+            insert(records)
+
+        app = Deployment(
+            policy=None if policy == "park" else lambda _: getattr(FailurePolicy, policy)(),
+            bulk_size=rng.randint(4, 20),
+            workers=workers,
+            draw=rng.random,
+        )
+        function, start = app.function(insert_async if is_async else insert), 0
+        for _ in range(500):
+            end = min(120, start + 30)
+            if start < end:
+                event = event_from([(keys[n], n) for n in range(start, end)], start)
+                failed = reported(function(event, Context()))
+                start, app.clock.now_s = end if failed is None else failed, app.clock.now_s + 8
+            elif app.parked():
+                bad.clear()
+                app.redrive(function)
+        ledger.assert_complete_and_ordered(seed)
 
 
 class PartialTable(Table):

@@ -18,8 +18,6 @@ DIFFERENCES = {
     "other keys pass a stopped record": {"lambda": False, "worker": True, "kcl": False},
     # Only a new checkpoint tells the KCL adapter whether it still has the lease.
     "one record runs alone after a wait": {"lambda": False, "worker": False, "kcl": True},
-    # Where other keys can pass it, finding the record that looks like an outage is worthwhile.
-    "a long outage is probed under stop": {"lambda": False, "worker": True, "kcl": False},
     # Lambda's response can name only a sequence number.
     "an unfinished aggregate is repeated whole": {"lambda": True, "worker": False, "kcl": False},
 }
@@ -151,7 +149,8 @@ async def test_record_that_looks_like_an_outage_does_not_block_a_bulk_handler(co
 async def test_record_that_looks_like_an_outage_is_kept_under_stop(consumer):
     consumer.put_each(range(8))
     await consumer.run(sink := Sink({4: ConnectionError}), 60, bulk_size=100)
-    assert (7 in sink.committed) == differs(consumer, "a long outage is probed under stop")
+    assert (7 in sink.committed) == differs(consumer, "other keys pass a stopped record")
+    assert set(sink.committed) >= {0, 1, 2, 3}
     assert 4 in await remaining(consumer)
 
 

@@ -34,6 +34,7 @@ from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import BadEvent, SettingsError
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
 from shardlane.handling.credit import Credit
+from shardlane.handling.probes import Probes, Suspicion
 from shardlane.handling.rules import OVERTAKEN_WARNING, DropLimit
 from shardlane.handling.settlement import Settlement
 from shardlane.handling.throttling import ExtraAttempts
@@ -92,6 +93,7 @@ class Runner:
         self._process_notes = MemoryNotes()
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._extra_attempts = ExtraAttempts(policies, self._credit.now_s)
+        self._suspicion = Suspicion()
         self.redrive_candidates: set[tuple[str, int]] = set()
         self._succeeded_ms: dict[object, float] = {}
         """The last success of each handler on each stream, which may each have their own sink."""
@@ -131,19 +133,22 @@ class Runner:
             succeeded_ms = self._succeeded_ms.get(owner, -inf)
             plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
             counts_attempts, aggregate = watch_for_crashes(records, settlement, self.clock)
+            bulk = self.bulk_calls(self._suspicion)
             batch = Batch(
                 records,
                 settlement,
                 budget,
                 keys=keys,
                 plan=plan,
-                bulk=self.bulk_calls(),
+                bulk=bulk,
                 source=source,
                 blocked_keys=blocked_keys,
                 counts_attempts=counts_attempts,
                 measures_latency=self.latency_metric,
             )
             self._settle(BatchParking(batch, aggregate), recovery, owner, handler, context)
+            if bulk is not None:
+                bulk.probes.end_batch()
         # Only ``entrypoint`` can ensure that the records behind these are delivered again.
         if (unsettled := batch.unsettled()) and source and source.is_from_stream:
             budget.shared.leave(records, unsettled)
@@ -203,8 +208,12 @@ class Runner:
         drops = budget.shared.drops
         return Settlement(self.policies, lot, draw=self.draw, credit=credit, drops=drops)
 
-    def bulk_calls(self) -> BulkCalls | None:
-        return BulkCalls(self.bulk_size, unique_keys=self.unique_keys) if self.bulk_size else None
+    def bulk_calls(self, suspicion: Suspicion | None = None) -> BulkCalls | None:
+        """Without ``suspicion``, the batch neither uses nor changes what others have shown."""
+        if not self.bulk_size:
+            return None
+        probes = Probes(suspicion or Suspicion(), self.clock.monotonic_s())
+        return BulkCalls(self.bulk_size, probes, unique_keys=self.unique_keys)
 
     def _recovery(
         self, owner: object, records: EventRecords, settlement: Settlement, budget: Budget

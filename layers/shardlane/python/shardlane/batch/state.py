@@ -22,9 +22,11 @@ from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.plan import DeliveryPlan, RunningCall, Snapshot
 from shardlane.batch.recovery.hangs import HungRecord
-from shardlane.batch.scheduling.bulk import BulkCalls, next_of_call
+from shardlane.batch.scheduling.bulk import BulkCalls, Probe, next_of_call
 from shardlane.batch.scheduling.picker import Picker
 from shardlane.batch.scheduling.results import Attempts, Results
+from shardlane.clock import epoch_ms
+from shardlane.handling.probes import Step, first_of_random_key
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import Action, Drop, Verdict
@@ -113,7 +115,7 @@ class Batch:
             for position, reason in plan.dropped.items():
                 self._results.drop_again(position, Drop(reason))
             if bulk is not None:
-                bulk.resume(plan.bulk, settlement.credit.successes)
+                bulk.resume(plan.bulk)
 
     # --- the fast path --------------------------------------------------------------------------
 
@@ -388,29 +390,53 @@ class Batch:
             if self._bulk is not None:
                 self._bulk.isolate({at: verdict.outage for at, verdict in verdicts.items()})
 
-    def outage_of(self, group: Sequence[int]) -> tuple[float, int] | None:
-        """Return the earliest entry of ``BulkCalls.outages`` for these records."""
+    def begin_probe(self, group: list[int], error: Exception, ran_s: float) -> bool:
+        """Record a call that failed like an outage, and return whether one of its records is passed
+        alone next. The call's keys then stay claimed until ``end_bulk_call``."""
         assert self._bulk is not None
+        bulk, now_s = self._bulk, self.clock.monotonic_s()
         with self._lock:
-            outages = self._bulk.outages
-            return min((outages[each] for each in group if each in outages), default=None)
+            if self._is_closed:
+                return False
+            bulk.wait(group, error, epoch_ms(self.clock) - ran_s * 1000)
+            step, position = bulk.probes.next_step, group[0]
+            if step is Step.WAIT:
+                return False
+            if not (self.may_start(now_s) and self.budget.fits(now_s + ran_s)):
+                if step is Step.PROBE_RECORD:  # The next delivery continues with smaller calls.
+                    bulk.halve(group, error)
+                return False
+            # If the batch stopped at the cause, a later record would only be written twice.
+            if step is Step.PROBE_SINK and self.policies.of(error).action is not Action.STOP:
+                keys = [self.records.keys[at] for at in group]
+                position = group[first_of_random_key(keys, self.settlement.draw())]
+            bulk.begin_probe(position, Probe(group, error, step))
+            self._schedule.put_back(position)
+            return True
 
-    def record_group_failure(
-        self,
-        group: list[int],
-        error: Exception,
-        verdict: Verdict,
-        ran_s: float,
-        outage: tuple[float, int] | None,
-    ) -> None:
-        """Retry a whole call, or stop at it. ``outage`` lets a later delivery try a smaller one."""
+    def end_bulk_call(self, group: list[int], error: Exception | None) -> bool:
+        """Return whether the call's result applies to its records. If the call was a probe, the
+        failed call that waits for it continues or stops."""
         assert self._bulk is not None
+        is_outage = error is not None and self.policies.is_outage(error)
+        with self._lock:
+            probe = self._bulk.end_call(group, has_succeeded=error is None, is_outage=is_outage)
+            if probe is None or self._is_closed:
+                return True
+            if error is not None and is_outage and probe.step is Step.PROBE_SINK:
+                self._results.count_attempt(probe.group[0], error, 0.0, 1)
+                verdict = Verdict(Action.STOP, self.policies.reason(error), outage=True)
+                self._results.apply(probe.group[0], verdict)
+                return False
+            self._schedule.disband([*group, *(at for at in probe.group if at != group[0])])
+            return True
+
+    def record_group_failure(self, group: list[int], verdict: Verdict, ran_s: float) -> None:
+        """Retry a whole call, or stop at it."""
         with self._lock:
             if self._is_closed:
                 return
             self._continues_during_backoff = False
-            if outage is not None:
-                self._bulk.wait(group, error, outage)
             due_s = self.clock.monotonic_s() + verdict.wait_ms / 1000
             if verdict.action is Action.RETRY and self.budget.fits(due_s + ran_s):
                 self._results.retry(group[0], due_s, ran_s)

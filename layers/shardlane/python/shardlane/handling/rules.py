@@ -1,7 +1,7 @@
 """The failure rules that Lambda, the worker and the KCL adapter share.
 
 1. A failed call of several records blames none of them, except those that ``PartialFailure`` names
-   (``partial_result``). Otherwise it is split, or waits out an outage (``after_failed_call``).
+   (``partial_result``). Otherwise it is split, or waits out an outage (``probes``).
 2. A record that failed alone or was named gets the attempts of its policy (``Policies.judge``), and
    more if its sink may be throttling (``throttling``).
 3. It is then parked within the consumer's credit (``Settlement``), or dropped if ``DropLimit``
@@ -11,17 +11,14 @@
 import math
 import threading
 from collections.abc import Hashable, Sequence
-from enum import Enum
 from typing import Final, NamedTuple
 
 from shardlane.errors import HandlerTimeout
 from shardlane.handling.calls import is_async
 from shardlane.handling.credit import Credit
-from shardlane.policy import Action, Park, PartialFailure, Policies
+from shardlane.policy import Park, PartialFailure, Policies
 from shardlane.support.validation import invalid
 
-PROBE_AFTER_S: Final = 15.0
-"""How long an outage can block a call before its records are suspected of causing it."""
 MAX_DROPPED_PERCENT: Final = 30
 MIN_DROPPED_KEYS: Final = 5
 DRAIN_FACTOR: Final = 2
@@ -74,46 +71,6 @@ def partial_result(error: Exception | None, keys: Sequence[Hashable]) -> Partial
         else:
             handled.append(index)
     return PartialResult(handled, failed, waiting, any(at not in error.errors for at in waiting))
-
-
-class Remedy(Enum):
-    """The next step after a call of several records failed as a whole."""
-
-    SPLIT = "split"
-    """Pass the two halves separately."""
-    WAIT = "wait"
-    """Pass the records together again after a backoff."""
-    PROBE = "probe"
-    """As ``WAIT``, but pass the first record alone. Its success shows that the sink works."""
-
-
-def after_failed_call(
-    policies: Policies,
-    error: Exception,
-    *,
-    blocked_s: float,
-    others_succeed: bool,
-    stop_blocks_only_key: bool = False,
-) -> Remedy:
-    """Decide about a failed call of several records.
-
-    An outage is not split, which would multiply the calls to a sink that is down. However, one
-    record can look like an outage, and must not block the others if the policy could settle it.
-
-    Args:
-        blocked_s: The time since the start of the first failed call with these records.
-        others_succeed: Whether another call has succeeded since these records last waited.
-        stop_blocks_only_key: Whether other keys continue past a record that stays unsettled, as in
-            the worker. Finding that record then helps under every policy.
-    """
-    if isinstance(error, PartialFailure):
-        return Remedy.WAIT
-    if not policies.is_outage(error):
-        return Remedy.SPLIT
-    can_pass = stop_blocks_only_key or policies.of(error).action is not Action.STOP
-    if blocked_s < PROBE_AFTER_S or not can_pass:
-        return Remedy.WAIT
-    return Remedy.SPLIT if others_succeed else Remedy.PROBE
 
 
 class DropLimit:

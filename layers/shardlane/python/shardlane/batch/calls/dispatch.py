@@ -134,6 +134,8 @@ class Dispatcher:
             batch.record_context(group, SavedContext())
         if batch.counts_attempts:
             self._parking.end_attempt(position)
+        if batch.is_bulk and not batch.end_bulk_call(group, error):
+            return
         if error is None:
             batch.record_success(group, result)
         elif batch.is_bulk and (

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from math import inf
 
 from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.plan import RunningCall
 from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
-from shardlane.clock import epoch_ms
-from shardlane.handling.rules import Remedy, after_failed_call
 from shardlane.handling.settlement import record_id
 from shardlane.handling.throttling import ExtraAttempts
-from shardlane.policy import Action, Verdict
+from shardlane.policy import Action, PartialFailure, Verdict
 
 
 class Failures:
@@ -45,23 +42,17 @@ class Failures:
         batch.record_failure(verdicts, ran_s, may_stop=may_stop)
 
     def fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
-        """Split a call that failed as a whole, or retry it. No record of it is known to be bad."""
+        """Split, probe or retry a call that failed as a whole. No record is known to be bad."""
         batch, policies = self.batch, self.batch.policies
-        now_ms, successes = epoch_ms(batch.clock), batch.settlement.credit.successes
-        outage = since_ms, before = batch.outage_of(group) or (now_ms - ran_s * 1000, successes)
-        remedy = after_failed_call(
-            policies, error, blocked_s=(now_ms - since_ms) / 1000, others_succeed=successes > before
-        )
-        if remedy is Remedy.SPLIT:
-            batch.split(group, error)
-            return
+        if not isinstance(error, PartialFailure):  # An invalid one would fail in any call.
+            if not policies.is_outage(error):
+                batch.split(group, error)
+                return
+            if batch.begin_probe(group, error, ran_s):
+                return
         attempts = batch.count_attempt(group[0], error, ran_s)
         verdict = policies.judge(error, attempts.count, batch.settlement.draw())
-        # If a lasting outage calls for a smaller call, a later delivery makes it.
-        lasting = after_failed_call(policies, error, blocked_s=inf, others_succeed=False)
-        batch.record_group_failure(
-            group, error, verdict, ran_s, outage if lasting is Remedy.PROBE else None
-        )
+        batch.record_group_failure(group, verdict, ran_s)
 
     def fail_interrupted(self, call: RunningCall) -> None:
         """Apply the policy to an interrupted call, unless a further delivery has to decide."""

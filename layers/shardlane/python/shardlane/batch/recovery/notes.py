@@ -80,7 +80,7 @@ class Notebook:
         self._stored: set[tuple[str, NoteStore]] = set()
         self._saved: dict[str, Entry] = {}
         self._later: dict[str, Entry] = {}
-        """Entries for later records. Lambda split the batch, so they must be saved again."""
+        """Entries for later records. The batch was divided, so they must be saved again."""
         self.figures: dict[str, float] = {}
         """What the previous delivery measured."""
 
@@ -101,14 +101,19 @@ class Notebook:
             self.figures |= figures
         if not self._saved:
             return {}
-        last = max(map(int, self._records.positions))
-        self._later = {id_: entry for id_, entry in self._saved.items() if _order(id_)[0] > last}
-        ids = map(self._id, range(len(self._records.keys)))
+        ids = [self._id(position) for position in range(len(self._records.keys))]
+        last = max(map(_order, ids))
+        self._later = {id_: entry for id_, entry in self._saved.items() if _order(id_) > last}
         return {at: self._saved[id_] for at, id_ in enumerate(ids) if id_ in self._saved}
 
     @property
     def has_note(self) -> bool:
         return bool(self._stored)
+
+    @property
+    def has_later_entries(self) -> bool:
+        """Whether the note goes on beyond this batch."""
+        return bool(self._later)
 
     def save(
         self, entries: dict[int, Entry], figures: dict[str, float], found_at: int | None = None

@@ -16,7 +16,7 @@ from shardlane.batch.plan import DeliveryPlan, Snapshot
 from shardlane.batch.recovery.hangs import Facts, HungRecord, after_timeout
 from shardlane.batch.recovery.notes import Entry, checksum, decode_hang, encode_hang
 from shardlane.batch.scheduling.bulk import BulkPlan, Search, divide
-from shardlane.handling.rules import PROBE_AFTER_S
+from shardlane.handling.probes import PROBE_AFTER_S
 
 MAX_PARTS = 32
 """A call that could not be split in its own delivery is divided into up to this many in the next,
@@ -51,6 +51,8 @@ class Past(NamedTuple):
     succeeded_ms: float
     """When this process last had a success with the handler and stream."""
     outage_parked_ms: float
+    has_later_entries: bool = False
+    """Whether this batch has only the beginning of the records in the note."""
 
 
 def plan_delivery(note: Note, delivery: Delivery, past: Past) -> DeliveryPlan:
@@ -218,11 +220,14 @@ def _write_search(snapshot: Snapshot, delivery: Delivery) -> _Entries:
             search = Search(bulk.candidates_in(call.group), None, splits=True)
     if search is None:
         return
-    for _, parts in groupby(search.candidates, delivery.records.sequence_numbers.__getitem__):
+    # Outside Lambda, the next delivery can begin inside an aggregate, so each part has an entry.
+    is_per_part = not (delivery.facts.in_lambda or search.splits)
+    number_of = None if is_per_part else delivery.records.sequence_numbers.__getitem__
+    for _, parts in groupby(search.candidates, number_of):
         first, *rest = parts
         yield first, {"suspects": max(rest, default=first) - first + 1, "splitting": search.splits}
         if first in bulk.outages:
-            yield first, {"outage_ms": bulk.outages[first][0]}
+            yield first, {"outage_ms": bulk.outages[first]}
 
 
 def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[int]) -> BulkPlan:
@@ -238,7 +243,7 @@ def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[
     )
     if not candidates:
         return BulkPlan(None, None, [])
-    entry, parts = entries[min(entries)], list[Sequence[int]]()
+    entry, parts, probe = entries[min(entries)], list[Sequence[int]](), None
     if entry["splitting"]:
         fitting = delivery.facts.fair_share_s / max(past.call_s, 1e-6)
         part_count = int(min(MAX_PARTS, max(2, fitting)))
@@ -247,6 +252,7 @@ def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[
         size = (count + part_count - 1) // part_count
         parts = divide(range(candidates[0]), candidates[:count], size)
     elif delivery.now_ms - entry["outage_ms"] >= PROBE_AFTER_S * 1000:
-        parts = [candidates[:1]]
+        probe = candidates[0]
     search = Search(candidates, None, splits=entry["splitting"])
-    return BulkPlan(search, entry.get("outage_ms"), parts)
+    is_whole_call = not (entry["splitting"] or past.has_later_entries)
+    return BulkPlan(search, entry.get("outage_ms"), parts, probe, is_whole_call)

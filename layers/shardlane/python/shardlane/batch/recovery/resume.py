@@ -59,6 +59,7 @@ class Recovery:
             deferred_from=invocation.deferred_from,
             succeeded_ms=succeeded_ms,
             outage_parked_ms=notebook.time_of(_PARKED_IN_OUTAGE),
+            has_later_entries=notebook.has_later_entries,
         )
         return plan_delivery(note, self._delivery(), past)
 

@@ -6,6 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from shardlane.handling.probes import Probes, Step
+
 MAX_BULK_SIZE: Final = 10_000
 
 
@@ -20,6 +22,15 @@ class Search:
         """False while the records wait for the end of an outage."""
 
 
+class Probe(NamedTuple):
+    """A call that failed like an outage. Its keys wait while one of its records is passed alone."""
+
+    group: Sequence[int]
+    error: Exception | None
+    """None if the call failed in an earlier delivery. ``group`` then has only that record."""
+    step: Step
+
+
 class BulkPlan(NamedTuple):
     """How a batch continues the search of an earlier delivery."""
 
@@ -28,6 +39,10 @@ class BulkPlan(NamedTuple):
     """When its call first failed with an outage."""
     parts: Sequence[Sequence[int]]
     """Records that share a call only with each other. A later part overrides an earlier one."""
+    probe: int | None = None
+    """The record to pass alone, because the outage has lasted for ``PROBE_AFTER_S``."""
+    is_whole_call: bool = False
+    """Whether the search has all records of a call that failed like an outage."""
 
 
 def divide(cleared: Sequence[int], candidates: Sequence[int], size: int) -> list[Sequence[int]]:
@@ -62,26 +77,34 @@ class BulkCalls:
     This is a part of ``Batch``, under its lock.
     """
 
-    def __init__(self, size: int, *, unique_keys: bool = False) -> None:
+    def __init__(self, size: int, probes: Probes, *, unique_keys: bool = False) -> None:
         self._size = size
         self.unique_keys = unique_keys
         self.has_failed = False
-        self.outages: dict[int, tuple[float, int]] = {}
-        """When each record's call first failed with an outage, in epoch milliseconds, and the
-        number of successes before that or before this delivery."""
+        self.outages: dict[int, float] = {}
+        """When each record's call first failed with an outage, in epoch milliseconds."""
+        self.probes = probes
+        self._probing: dict[int, Probe] = {}
+        self._failed_calls: dict[int, Sequence[int]] = {}
+        """The last call that began with a position, if it failed like an outage."""
         self._parts: dict[int, Sequence[int]] = {}
         self._searches: dict[int, Search] = {}
 
-    def resume(self, plan: BulkPlan, successes: int) -> None:
-        if plan.search is not None:
-            self._begin_search(plan.search)
+    def resume(self, plan: BulkPlan) -> None:
+        if (search := plan.search) is not None:
+            self._begin_search(search)
             if plan.outage_ms is not None:
-                self.outages |= dict.fromkeys(plan.search.candidates, (plan.outage_ms, successes))
+                self.outages |= dict.fromkeys(search.candidates, plan.outage_ms)
+            if plan.is_whole_call:
+                self._failed_calls[search.candidates[0]] = search.candidates
+        if plan.probe is not None:
+            self.probes.record_wait()
+            self.begin_probe(plan.probe, Probe([plan.probe], None, Step.PROBE_RECORD))
         for part in plan.parts:
             self.separate(part)
 
     def copy(self) -> BulkCalls:
-        copied = BulkCalls(self._size, unique_keys=self.unique_keys)
+        copied = BulkCalls(self._size, self.probes, unique_keys=self.unique_keys)
         copied.has_failed, copied.outages = self.has_failed, dict(self.outages)
         copied._parts, copied._searches = dict(self._parts), dict(self._searches)
         return copied
@@ -124,12 +147,37 @@ class BulkCalls:
             if search is not None and (search.splits or not is_outage[position]):
                 self.end_search(position)
 
-    def wait(self, group: Sequence[int], error: Exception, outage: tuple[float, int]) -> None:
+    def wait(self, group: Sequence[int], error: Exception, started_ms: float) -> None:
         """Record a call that failed like an outage. A search that was splitting it keeps its
         progress, because a delivery may have no time for a success before that call."""
-        self.outages.update(dict.fromkeys(group, outage))
+        since_ms = min(self.outages.get(each, started_ms) for each in group)
+        self.outages.update(dict.fromkeys(group, since_ms))
         splits = any(each in self._searches and self._searches[each].splits for each in group)
         self._begin_search(Search(self.candidates_in(group), error, splits=splits))
+
+    def begin_probe(self, position: int, probe: Probe) -> None:
+        self._probing[position] = probe
+        self.separate([position])
+
+    def end_call(
+        self, group: Sequence[int], *, has_succeeded: bool, is_outage: bool
+    ) -> Probe | None:
+        """Tell ``probes`` the result of a call. If the call was a probe, return that."""
+        first = group[0]
+        failed, probe = self._failed_calls.pop(first, None), self._probing.pop(first, None)
+        if is_outage:
+            self._failed_calls[first] = group
+        if probe is not None:
+            self.probes.record_probe(first, probe.step, has_succeeded=has_succeeded)
+            if has_succeeded and probe.error is not None:
+                self.probes.record_split()
+                self.halve([each for each in probe.group if each != first], probe.error)
+        elif has_succeeded:
+            is_repeated = failed is not None and set(failed).issubset(group)
+            self.probes.record_success(group, is_repeated=is_repeated)
+        else:
+            self.probes.record_failure(group)
+        return probe
 
     def candidates_in(self, group: Sequence[int]) -> Sequence[int]:
         """Return the records of a failed call that can have caused the failure."""
@@ -161,5 +209,6 @@ class BulkCalls:
         return {at: each.error for at, each in self._searches.items() if each.error is not None}
 
     def forget_errors(self) -> None:
+        self._probing.clear()
         for search in self._searches.values():
             search.error = None

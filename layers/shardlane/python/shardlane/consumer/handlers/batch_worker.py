@@ -1,6 +1,6 @@
 """Collects the records of one lane into batches and passes them on, one call at a time.
 
-A batch normally takes one call. The shared ``rules`` decide which calls follow a failed one.
+A batch normally takes one call. The shared ``rules`` and ``probes`` decide about further ones.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from math import inf
+from typing import NamedTuple
 
 from shardlane.consumer.channel.batches import BatchChannel
 from shardlane.consumer.channel.plan import WorkerPlan
@@ -17,11 +18,10 @@ from shardlane.consumer.channel.progress import MAX_DRAIN_POSTPONEMENTS, Deliver
 from shardlane.consumer.handlers.failures import Failures
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import Signal
-from shardlane.handling.rules import Remedy, after_failed_call, partial_result
+from shardlane.handling.probes import PROBE_AFTER_S, Probes, Step, Suspicion, first_of_random_key
+from shardlane.handling.rules import partial_result
+from shardlane.policy import PartialFailure
 
-_KEEP_PROBING_S = 300.0
-"""For this long after a probe, the next one is not delayed. Otherwise every record that looks like
-an outage would stop all shards for ``PROBE_AFTER_S``."""
 _LONE_RETRY_INTERVAL_S = 1.0
 """During an outage, all blocked records of a lane together are retried at this interval."""
 _MAX_REJECTIONS = 3
@@ -30,11 +30,25 @@ _REJECTION_PAUSE_S = 0.5
 _HALT_CHECK_S = 0.25
 
 
+class _Probe(NamedTuple):
+    """A record of a failed call that is passed alone. The rest of that call is next in line."""
+
+    call: list[Delivery]
+    record: Delivery
+    step: Step
+    halves: bool
+    """Whether a success halves the rest. After a long wait, the outage may simply have ended."""
+
+
 @dataclass(slots=True)
 class _Batch:
     """The remaining work on one batch."""
 
     calls: deque[list[Delivery]]
+    probes: Probes
+    probe: _Probe | None = None
+    waiting: Sequence[Delivery] = ()
+    """The call that failed like an outage and is repeated next."""
     first_failure: tuple[list[Delivery], Exception] | None = None
     failing_since_s: float = inf
     waits: int = 0
@@ -44,6 +58,10 @@ class _Batch:
 
     def split(self, call: list[Delivery], at: int) -> None:
         self.calls.extendleft((call[at:], call[:at]))
+
+    def begin_probe(self, probe: _Probe) -> None:
+        self.probe = probe
+        self.calls.extendleft(([x for x in probe.call if x is not probe.record], [probe.record]))
 
 
 @dataclass(eq=False, kw_only=True)
@@ -66,7 +84,8 @@ class BatchWorker:
         """These records are retried alone, so that they cannot make another batch fail."""
         self._rejections = 0
         """Consecutive calls in which the sink rejected every record with an outage error."""
-        self._probes_until_s = self._next_lone_retry_s = self._next_call_s = -inf
+        self._suspicion = Suspicion()
+        self._next_lone_retry_s = self._next_call_s = -inf
         self._outages = self._handled_at_outage = 0
         """Calls of ``_delay_next_call`` since a record was handled in any lane."""
 
@@ -116,7 +135,8 @@ class BatchWorker:
     async def _handle(self, deliveries: list[Delivery]) -> None:
         if self.plan.unique_keys:  # A parked key's records must still share a transaction.
             deliveries = await self.failures.screen(deliveries)
-        batch = _Batch(deque(_calls_of(deliveries, unique_keys=self.plan.unique_keys)))
+        calls = _calls_of(deliveries, unique_keys=self.plan.unique_keys)
+        batch = _Batch(deque(calls), Probes(self._suspicion, self._clock_s()))
         while batch.calls:
             if (wait_s := self._next_call_s - self._clock_s()) > 0:
                 await self._back_off(batch, wait_s, self._outages)
@@ -130,6 +150,7 @@ class BatchWorker:
                     await self._make_call(batch, call)
             elif call := await self.failures.screen(call):
                 await self._make_call(batch, call)
+        batch.probes.end_batch()
         if batch.first_failure is not None:
             call, error = batch.first_failure
             if all(each.state == "settled" and not each.failures for each in call):
@@ -138,10 +159,14 @@ class BatchWorker:
     async def _make_call(self, batch: _Batch, call: list[Delivery]) -> None:
         failures, began_s = self.failures, self._clock_s()
         error = await self.attempt(call)
+        probe = self._tell_probes(batch, call, error)
         if error is None:
             batch.waits, batch.sink_works, self._next_lone_retry_s = 0, True, -inf
             self._rejections = 0
             await failures.finish_all(call)
+            if probe and probe.halves:
+                batch.probes.record_split()
+                batch.split(rest := batch.calls.popleft(), len(rest) // 2)
         elif self.channel.stopped or self.slot.timed_out:
             self.channel.stop()
         elif result := partial_result(error, [each.order_key for each in call]):
@@ -153,6 +178,10 @@ class BatchWorker:
                 self._delay_next_call(next(iter(result.failed.values())))
             if self._rejections > _MAX_REJECTIONS:
                 await asyncio.sleep(_REJECTION_PAUSE_S)
+        elif probe and probe.step is Step.PROBE_SINK and failures.policies.is_outage(error):
+            await failures.screening.end_call(probe.record)
+            batch.calls[0] = batch.waiting = probe.call  # Its record is not blamed.
+            await self._wait(batch, probe.call, error)
         elif len(call) == 1:
             self._failed_alone.add(call[0])
             if failures.policies.is_outage(error):
@@ -165,6 +194,25 @@ class BatchWorker:
                 batch.first_failure, batch.sink_works = (call, error), False
                 batch.failing_since_s = began_s
             await self._repeat(batch, call, error)
+
+    def _tell_probes(
+        self, batch: _Batch, call: list[Delivery], error: Exception | None
+    ) -> _Probe | None:
+        """Report the result of a call. If the call was a probe, return that."""
+        probe, waiting, first = batch.probe, batch.waiting, call[0]
+        batch.probe, batch.waiting = None, ()
+        if probe is not None and probe.record is first:
+            batch.probes.record_probe(first, probe.step, has_succeeded=error is None)
+            return probe
+        if first.shard.is_redrive:
+            return None
+        if error is not None:
+            batch.probes.record_failure(call)
+        else:
+            is_outage, earlier = self.failures.policies.is_outage, first.first_error
+            is_retry = first in self._failed_alone and earlier is not None and is_outage(earlier)
+            batch.probes.record_success(call, is_repeated=is_retry or call == waiting)
+        return None
 
     def _delay_next_call(self, error: Exception) -> None:
         """Back off after an outage error that only makes its own records wait.
@@ -180,28 +228,30 @@ class BatchWorker:
 
     async def _repeat(self, batch: _Batch, call: list[Delivery], error: Exception) -> None:
         """Schedule the records of a call that failed as a whole."""
-        now_s, is_redrive = self._clock_s(), call[0].shard.is_redrive
-        is_suspect = is_redrive or now_s < self._probes_until_s
-        remedy = after_failed_call(
-            self.failures.policies,
-            error,
-            blocked_s=inf if is_suspect else now_s - batch.failing_since_s,
-            others_succeed=batch.sink_works,
-            stop_blocks_only_key=True,
-        )
-        if remedy is Remedy.SPLIT:
+        is_invalid, step = isinstance(error, PartialFailure), batch.probes.next_step
+        has_waited = self._clock_s() - batch.failing_since_s >= PROBE_AFTER_S
+        if not (is_invalid or self.failures.policies.is_outage(error)):
             batch.split(call, len(call) // 2)
-        elif is_redrive:
-            batch.split(call, 1)  # Parked records wait in the lot, without delaying the stream.
+        elif call[0].shard.is_redrive:  # Parked records wait in the lot, and not here.
+            batch.split(call, len(call) // 2 if batch.sink_works and not is_invalid else 1)
+        elif is_invalid or (step is Step.WAIT and not has_waited):
+            batch.calls.appendleft(call)
+            batch.waiting = call
+            await self._wait(batch, call, error)
+        elif step is Step.PROBE_RECORD:
+            batch.begin_probe(_Probe(call, call[0], step, halves=True))
+        elif has_waited:
+            batch.probes.record_wait()
+            batch.begin_probe(_Probe(call, call[0], Step.PROBE_RECORD, halves=False))
+            await self._wait(batch, call, error)
         else:
-            if remedy is Remedy.PROBE:
-                self._probes_until_s = now_s + _KEEP_PROBING_S
-                batch.split(call, 1)
-            else:
-                batch.calls.appendleft(call)
-            batch.waits, batch.sink_works = batch.waits + 1, False
-            wait_s = self.failures.backoff_ms(call, error, batch.waits) / 1000
-            await self._back_off(batch, wait_s, batch.waits)
+            index = first_of_random_key([each.order_key for each in call], self.draw())
+            batch.begin_probe(_Probe(call, call[index], step, halves=True))
+
+    async def _wait(self, batch: _Batch, call: list[Delivery], error: Exception) -> None:
+        batch.waits, batch.sink_works = batch.waits + 1, False
+        wait_s = self.failures.backoff_ms(call, error, batch.waits) / 1000
+        await self._back_off(batch, wait_s, batch.waits)
 
     async def _back_off(self, batch: _Batch, wait_s: float, waits: int) -> None:
         """Wait, without making a stop or a handover wait for the end of an outage."""
