@@ -33,9 +33,9 @@ nav:
       - Worker quick start: getting-started/worker.md
       - Deploy this repository's app: getting-started/deploy.md
   - Concepts:
-      - Delivery guarantees: concepts/delivery-guarantees.md
+      - What happens to a failing record: concepts/parking.md
       - Failure policies: concepts/failure-policies.md
-      - Parking and redrive: concepts/parking.md
+      - Delivery guarantees: concepts/delivery-guarantees.md
       - Choosing a consumer: concepts/choosing-a-consumer.md
       - Glossary: concepts/glossary.md
   - Guides:
