@@ -52,10 +52,11 @@ class Suspicion:
 class Probes:
     """Applies the rules to the calls of one batch. The caller provides the lock.
 
-    A call is given as its records, which can be any hashable values.
+    A call is given as its records, which can be any hashable values. The worker omits ``now_s``,
+    because it makes every repetition of a call itself.
     """
 
-    def __init__(self, suspicion: Suspicion, now_s: float) -> None:
+    def __init__(self, suspicion: Suspicion, now_s: float = 0.0) -> None:
         self._suspicion, self._started_s = suspicion, now_s
         self._has_waited = (
             suspicion.failed_batches >= MIN_FAILED_BATCHES

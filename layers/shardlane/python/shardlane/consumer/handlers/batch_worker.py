@@ -136,7 +136,7 @@ class BatchWorker:
         if self.plan.unique_keys:  # A parked key's records must still share a transaction.
             deliveries = await self.failures.screen(deliveries)
         calls = _calls_of(deliveries, unique_keys=self.plan.unique_keys)
-        batch = _Batch(deque(calls), Probes(self._suspicion, self._clock_s()))
+        batch = _Batch(deque(calls), Probes(self._suspicion))
         while batch.calls:
             if (wait_s := self._next_call_s - self._clock_s()) > 0:
                 await self._back_off(batch, wait_s, self._outages)
