@@ -175,6 +175,21 @@ def test_a_process_waits_only_for_the_first_record_that_looks_like_an_outage():
     assert (table.calls, len(app.parked())) == ([list(range(16, 24)), [16]], 2)
 
 
+def test_a_process_finds_oversized_calls_although_others_receive_the_repeated_batches():
+    app, results = Deployment(policy=lambda _: FailurePolicy.stop(), bulk_size=8), []
+
+    def insert(records):
+        if len(records) > 4:
+            raise ConnectionError
+
+    function = app.function(insert)
+    for start in range(0, 56, 8):
+        event = event_from([(f"k{n}", n) for n in range(8)], start)
+        results.append(reported(function(event, Context())))
+        app.clock.now_s += 4
+    assert results == [0, 8, 16, 24, 32, None, None]
+
+
 @pytest.mark.parametrize("policy", ["stop", "drop", "park"])
 @pytest.mark.parametrize(("workers", "is_async"), [(1, False), (4, False), (4, True)])
 def test_probes_keep_the_order_of_each_key(policy, workers, is_async):

@@ -38,10 +38,6 @@ def test_an_oversized_call_gets_through(consumer, policy):
     assert not run.parked
 
 
-def test_an_oversized_call_gets_through_in_environments_that_alternate():
-    assert has_kept_up(sinks.play_lambda(Run(sinks.oversized(40), "stop", 150), environments=5))
-
-
 @pytest.mark.parametrize("consumer", ["lambda", "kcl"])
 def test_a_row_that_looks_like_an_outage_is_not_dropped(consumer):
     run = CONSUMERS[consumer](Run(sinks.one_bad_row(30), "drop", 60))
