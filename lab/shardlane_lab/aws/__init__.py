@@ -1,1 +1,1 @@
-"""The AWS services beside Kinesis and Lambda, from moto, behind one lock."""
+"""The local AWS: Lambda functions and event source mappings, and other services from moto."""

@@ -46,7 +46,8 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
         "CDK_DEFAULT_REGION": LOCAL_REGION,
         **os.environ,
         "CDK_OUTDIR": str(outdir.resolve()),
-        "CDK_VALIDATION": "false",  # takes 7 s of CPU; `cdk deploy` still looks for mistakes
+        # Validation takes 7 s of CPU time, and `cdk deploy` still performs it.
+        "CDK_VALIDATION": "false",
     }
     with _locked(outdir):
         done = subprocess.run(
@@ -121,12 +122,12 @@ def _command(app_command: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Stack:
-    """One stack as CloudFormation would get it."""
+    """One synthesized stack, with its template and assets."""
 
     name: str
     template: Mapping[str, Any]
     assets: Mapping[str, Path]
-    """Object key (the template's ``S3Key``) to the asset's folder or file."""
+    """Maps each object key (the template's ``S3Key``) to the asset's folder or file."""
     folder: Path = Path()
     """The cloud assembly that contains the stack."""
     parent: tuple[Stack, str] | None = None

@@ -1,9 +1,8 @@
-"""What becomes of a shard's records on their way through a function: pure decisions, with time as
-an argument.
+"""A mapping's decisions about batching, retries and discards, as pure functions of the time.
 
 Sources: "How Lambda processes records from stream and queue-based event sources", "Configuring
-partial batch response" and "Retain discarded records", Lambda Developer Guide; where the service's
-recorded answers say something else, they are followed.
+partial batch response" and "Retain discarded records", Lambda Developer Guide. Where recorded
+behavior of the service differs from the guide, the model follows the recording.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from shardlane_lab.aws.mapping_config import INFINITE, MappingConfig, MappingIde
 from shardlane_lab.aws.sandbox import InvokeResult, function_arn, role_arn
 
 MAX_EVENT_BYTES = 6 * 1024 * 1024
-"""Of one batch as the function gets it (Lambda quotas: invocation payload)."""
+"""The maximum size of a batch's event (Lambda quotas: invocation payload)."""
 ENVELOPE_BYTES = 564
-"""Of one record in the event without its data: what the service reserves for it."""
+"""The size that the service reserves for a record in an event, excluding its data."""
 
 
 @dataclass(slots=True)  # Not frozen, which would triple the time to create one.
 class Record:
-    """``index`` counts the records of one shard in the order they were read."""
+    """A record that the mapping has read. ``index`` is its position in the shard's read order."""
 
     index: int
     sequence_number: str
@@ -39,13 +38,13 @@ class Record:
 
     @property
     def event_bytes(self) -> int:
-        """What it takes up in the function's event: base64 and the envelope."""
+        """The record's size in the function's event, including base64 encoding and the envelope."""
         return ENVELOPE_BYTES + 4 * -(-len(self.data) // 3)
 
 
 def record_from(values: Mapping[str, Any], index: int) -> Record:
-    """From a record of ``GetRecords`` or ``SubscribeToShardEvent`` in boto3's shape, with the
-    arrival in seconds."""
+    """Converts a record from ``GetRecords`` or ``SubscribeToShardEvent``. It has boto3's format,
+    except that the arrival time is in seconds."""
     arrival_ms = round(values["ApproximateArrivalTimestamp"] * 1e6) / 1e3
     key = values.get("PartitionKey")
     return Record(index, values["SequenceNumber"], key, values["Data"], arrival_ms)
@@ -53,21 +52,21 @@ def record_from(values: Mapping[str, Any], index: int) -> Record:
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Records of one shard (or of one key-slice of it) on their way through the function."""
+    """Records from one slice of a shard that are sent to the function together."""
 
     records: tuple[Record, ...]
     retries: int = 0
-    """Retries used up, against ``maximum_retry_attempts``."""
+    """The number of retries used, which ``maximum_retry_attempts`` limits."""
     invokes: int = 0
-    """Invocations so far that these records were part of."""
+    """The number of invocations that have included these records."""
 
 
 class Gathering:
-    """The records of one slice that no batch has taken yet.
+    """The records of one slice that are waiting to be batched.
 
-    Source: "Batching behavior", Lambda Developer Guide: a batch goes when the window has passed,
-    the batch size is reached, or the event has 6 MB; without a window, as soon as there is a
-    record.
+    A batch is sent when the window has passed, the batch size is reached, or the event has 6 MB.
+    Without a window, it is sent as soon as there is a record. Source: "Batching behavior", Lambda
+    Developer Guide.
     """
 
     def __init__(self, config: MappingConfig) -> None:
@@ -91,15 +90,16 @@ class Gathering:
         self._bytes += record.event_bytes
 
     def due_s(self) -> float:
-        """When the next batch goes, if nothing more comes."""
+        """Returns when the next batch is due, unless more records arrive."""
         if not self._records:
             return float("inf")
         return self._opened_s + (0 if self.full else self._config.maximum_batching_window_s)
 
     def take(self, now_s: float, together: Callable[[Record, Record], bool] | None = None) -> Batch:
-        """The next batch; at least one record must be there, and one always goes, however large.
+        """Removes and returns the next batch. A record must be waiting, and the first one is
+        included whatever its size.
 
-        ``together(first, other)`` says whether ``other`` may be in one batch with ``first``.
+        ``together(first, other)`` decides whether ``other`` can be in the same batch as ``first``.
         """
         waiting, first, size = self._records, self._records[0], 0
         taken: list[Record] = []
@@ -117,14 +117,17 @@ class Gathering:
 
 
 class Watermark:
-    """Slices of a shard finish in any order; the checkpoint is the last record before the first
-    unfinished one. Records are counted by ``Record.index``, without gaps, from 0."""
+    """Tracks a shard's checkpoint, which is the last record before the first unsettled one.
+
+    Slices finish in any order. Records are identified by ``Record.index``, which counts from 0
+    without gaps.
+    """
 
     def __init__(self) -> None:
         self._open: deque[tuple[int, str]] = deque()
         self._settled: set[int] = set()
         self.sequence_number: str | None = None
-        """Of the last record of the finished part; ``None`` before the first."""
+        """The checkpoint's sequence number, or ``None`` until the first record is settled."""
 
     @property
     def unsettled(self) -> int:
@@ -134,7 +137,7 @@ class Watermark:
         self._open.append((index, sequence_number))
 
     def settle(self, indices: Iterable[int]) -> bool:
-        """Whether the finished part grew."""
+        """Marks records as settled, and returns whether the checkpoint advanced."""
         self._settled.update(indices)
         grown = False
         while self._open and self._open[0][0] in self._settled:
@@ -144,16 +147,16 @@ class Watermark:
         return grown
 
 
-# --- what the function's answer means ---------------------------------------------------------
+# --- the function's response ------------------------------------------------------------------
 
 
 def handled_count(
     result: InvokeResult, numbers: Sequence[str], config: MappingConfig
 ) -> int | None:
-    """How many records are handled, from the first on; ``None`` if the batch failed as a whole.
-    ``numbers`` are the batch's sequence numbers, in order.
+    """Returns how many leading records were handled, or ``None`` if the whole batch failed.
 
-    Never raises: a malformed answer is a failure, one that says nothing is success.
+    ``numbers`` are the batch's sequence numbers, in order. A malformed response counts as a failure
+    instead of raising an error, and an empty response counts as a success.
     """
     if result.failed:
         return None
@@ -171,7 +174,7 @@ def handled_count(
     known = [places[each] for each in reported if each in places]
     if len(known) < len(reported) and config.undocumented.unknown_identifier == "fail-batch":
         return None
-    # A shard's records are in the order of their numbers, so the lowest place is the lowest one.
+    # Records are sorted by sequence number, so the lowest position has the lowest number.
     return min(known, default=len(numbers))
 
 
@@ -179,12 +182,12 @@ def _member(payload: Any, name: str) -> Any:
     return payload.get(name) if isinstance(payload, dict) else None
 
 
-# --- what follows -----------------------------------------------------------------------------
+# --- retries and discards ---------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class GivenUp:
-    """Records that the mapping stops trying; they go to the on-failure destination."""
+    """Records that the mapping discards to the on-failure destination."""
 
     batch: Batch
     condition: Literal["RetryAttemptsExhausted", "RecordAgeExceeded"]
@@ -192,18 +195,18 @@ class GivenUp:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What happened to a batch, in the order of its records."""
+    """The outcome of a batch. Its fields divide the records in stream order."""
 
     handled: tuple[Record, ...] = ()
     given_up: GivenUp | None = None
     todo: tuple[Batch, ...] = ()
-    """What to invoke next, one after the other, before anything newer."""
+    """The batches to invoke next, in order and before any newer record."""
     pause_s: float = 0.0
-    """Before the first of ``todo``."""
+    """The delay before the first batch of ``todo``."""
 
 
 def after_invoke(batch: Batch, handled: int | None, config: MappingConfig) -> Decision:
-    """What follows from the answer; ``batch.invokes`` counts the invocation already."""
+    """Decides the outcome of an invocation, which ``batch.invokes`` must already include."""
     if handled:
         return _after_progress(batch, handled, config)
     halved = config.bisect_batch_on_function_error and (
@@ -242,8 +245,8 @@ def _halves(batch: Batch) -> tuple[Batch, Batch]:
 
 
 def after_too_large(batch: Batch) -> Decision:
-    """An event that is too large never gets smaller, so it is split, and one record that is too
-    large alone is given up."""
+    """Splits a batch whose event is too large, because a retry cannot help. A single record that is
+    too large is discarded."""
     if len(batch.records) > 1:
         return Decision(todo=_halves(batch))
     return Decision(given_up=GivenUp(batch, "RetryAttemptsExhausted"))
@@ -252,8 +255,8 @@ def after_too_large(batch: Batch) -> Decision:
 def before_invoke(
     batch: Batch, now_ms: float, retention_ms: float, config: MappingConfig
 ) -> Decision:
-    """Gives up what is older than the maximum age, or than the stream keeps records; ``todo`` is
-    what may be sent."""
+    """Discards records that exceed the maximum record age or the retention period. ``todo`` has the
+    remaining ones."""
     limit_ms = retention_ms
     if config.maximum_record_age_s != INFINITE:
         limit_ms = min(limit_ms, config.maximum_record_age_s * 1000.0)
@@ -271,7 +274,7 @@ def before_invoke(
     )
 
 
-# --- what is sent -----------------------------------------------------------------------------
+# --- events and on-failure messages -----------------------------------------------------------
 
 
 def kinesis_event(
@@ -316,8 +319,10 @@ def failure_message(
     now_ms: float,
     last: InvokeResult | None,
 ) -> dict[str, Any]:
-    """``last`` is the last invocation of the batch, if it had one. The records themselves are not
-    in the message: they must be read from the stream before it forgets them."""
+    """Returns the on-failure message. ``last`` is the batch's last invocation, if it had one.
+
+    The message does not contain the records, which must be read from the stream before they expire.
+    """
     batch = given_up.batch
     first, final = batch.records[0], batch.records[-1]
     message: dict[str, Any] = {
@@ -351,18 +356,18 @@ def failure_message(
 
 
 def with_payload(message: Mapping[str, Any], event: Mapping[str, Any]) -> dict[str, Any]:
-    """What an S3 destination gets: the event too, as a string of JSON in the JSON."""
+    """Adds the event as a JSON string, as Lambda does for an S3 destination."""
     return {**message, "payload": json.dumps(event, separators=(",", ":"))}
 
 
 def object_key(message: Mapping[str, Any], mapping_uuid: str, unique: uuid.UUID) -> str:
-    """Where an S3 destination stores ``message``."""
+    """Returns the key under which an S3 destination stores ``message``."""
     at = datetime.fromisoformat(message["timestamp"])
     shard_id = message["KinesisBatchInfo"]["shardId"]
     return f"aws/lambda/{mapping_uuid}/{shard_id}/{at:%Y/%m/%d/%Y-%m-%dT%H.%M.%S}-{unique}"
 
 
 def timestamp(at_ms: float) -> str:
-    """ISO 8601 in UTC with milliseconds."""
+    """Formats a time as ISO 8601 in UTC, with milliseconds."""
     at = datetime.fromtimestamp(at_ms / 1000.0, tz=UTC)
     return at.strftime("%Y-%m-%dT%H:%M:%S.") + f"{at.microsecond // 1000:03d}Z"

@@ -1,4 +1,4 @@
-"""What functions log and services count, on its way to CloudWatch."""
+"""Publishes the functions' logs and the services' metrics to the local CloudWatch."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from shardlane_lab.metric import Datum, Dimensions, Observer, dimensions, per_mi
 
 
 def embedded_data(line: str) -> list[Datum]:
-    """The values of an embedded metric document. Empty for any other line, and for what in one is
-    malformed: the service drops it without a word."""
+    """Returns the values in a log line of the embedded metric format, and none for another line.
+    Like CloudWatch, it silently drops malformed parts."""
     if '"_aws"' not in line:
         return []
     try:
@@ -38,7 +38,7 @@ def embedded_data(line: str) -> list[Datum]:
 
 
 def _dimensions(directive: Mapping[str, Any], document: Mapping[str, Any]) -> Iterator[Dimensions]:
-    """Every set is a metric of its own; one that lacks a value is left out."""
+    """Yields each dimension set, which defines a separate metric. Incomplete sets are skipped."""
     for names in directive.get("Dimensions", [[]]):
         if all(isinstance(document.get(name), str) for name in names):
             yield dimensions(**{name: document[name] for name in names})
@@ -52,12 +52,12 @@ def _values(value: Any) -> tuple[float, ...]:
 
 
 KEPT_LINES = 50_000
-"""Of one function between two publications, the newest: a log must not fill the memory when the
-service is slow."""
+"""The maximum number of a function's lines that are buffered between publications. Older lines are
+dropped, so that a slow service cannot exhaust the memory."""
 
 
 def metric_data(data: Iterable[Datum]) -> dict[str, list[dict[str, Any]]]:
-    """Entries for ``PutMetricData`` by namespace: one for each metric and minute."""
+    """Returns ``PutMetricData`` entries by namespace, one for each metric and minute."""
     entries: dict[str, list[dict[str, Any]]] = defaultdict(list)
     for row in per_minute(data, 0.0):
         entries[row.namespace].append(
@@ -79,16 +79,16 @@ def metric_data(data: Iterable[Datum]) -> dict[str, list[dict[str, Any]]]:
 
 INTERVAL_S = 1.0
 ITEMS_A_REQUEST = 1000
-"""Quota of ``PutMetricData``."""
+"""The maximum number of metrics in a ``PutMetricData`` request."""
 
 Client = Callable[[str], Any]
-"""Gives the client of a service by its name."""
+"""Returns the client for a service name."""
 LogPlace = tuple[str, str]
 """Log group and log stream."""
 
 
 class CloudWatchFeed:
-    """``places`` says where each function logs."""
+    """Buffers logs and metrics, and publishes them. ``places`` has each function's log stream."""
 
     def __init__(self, client: Client, places: Mapping[str, LogPlace]) -> None:
         self._places = places
@@ -106,13 +106,13 @@ class CloudWatchFeed:
         return self._client("cloudwatch")
 
     def log(self, function_name: str, line: str) -> None:
-        """For ``LocalFunction``'s ``on_log``."""
+        """Buffers a log line. Pass this as the ``on_log`` of a ``LocalFunction``."""
         lines = self._lines.setdefault(function_name, deque(maxlen=KEPT_LINES))
         lines.append({"timestamp": int(system_wall_ms()), "message": line or "\n"})
         self._data += embedded_data(line)
 
     def observe(self, datum: Datum) -> None:
-        """An ``Observer``."""
+        """Buffers a metric value. Pass this as an ``Observer``."""
         self._data.append(datum)
 
     async def run(self) -> None:
@@ -122,7 +122,7 @@ class CloudWatchFeed:
             await self.publish()
 
     async def publish(self) -> None:
-        """What has gathered, at once."""
+        """Publishes everything that is buffered now."""
         lines, self._lines = self._lines, {}
         data, self._data = self._data, []
         await asyncio.to_thread(self._send, lines, data)
@@ -140,8 +140,7 @@ class CloudWatchFeed:
                 self._cloudwatch.put_metric_data(Namespace=namespace, MetricData=chunk)
 
     def _create(self, group: str, stream: str) -> None:
-        """A function without a group of its own in the template gets the service's at its first
-        line, as on AWS."""
+        """Creates the log stream and, as Lambda does, its group if the template defines none."""
         exists = self._logs.exceptions.ResourceAlreadyExistsException
         for create, names in (
             (self._logs.create_log_group, {"logGroupName": group}),
@@ -164,16 +163,18 @@ DEPTH = "ApproximateNumberOfMessages"
 
 
 class QueueMetrics:
-    """The depth of each queue, and since when it has not been empty. The local service tells depths
-    and no ages, so the oldest message counts as old as that: exact as long as nothing was taken
-    out."""
+    """Reports each queue's depth and the age of its oldest message.
+
+    The local SQS reports no ages, so the age is the time since the queue was last empty. That is
+    exact as long as no message has been removed.
+    """
 
     def __init__(self, client: Client) -> None:
         self._sqs = client("sqs")
         self._since_ms: dict[str, float] = {}
 
     async def run(self, queues: Sequence[str], observer: Observer) -> None:
-        """Tells the observer, until it is cancelled."""
+        """Reports to ``observer`` periodically until it is canceled."""
         while True:
             for queue in queues:
                 depth = await asyncio.to_thread(self._depth, queue)
@@ -196,5 +197,5 @@ class QueueMetrics:
             url = self._sqs.get_queue_url(QueueName=queue)["QueueUrl"]
             answer = self._sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[DEPTH])
         except self._sqs.exceptions.QueueDoesNotExist:
-            return 0  # somebody has deleted it, as is their right
+            return 0  # The user has deleted the queue.
         return int(answer["Attributes"][DEPTH])

@@ -1,9 +1,11 @@
-"""Filter patterns of a mapping (source: "Control which events Lambda sends to your function" and
-"Event filtering with Kinesis", Lambda Developer Guide).
+"""The event filters of a mapping.
 
-A pattern is an object whose leaves are lists of rules; a record passes a filter if every leaf has
-a rule that its value passes, and passes the mapping if it passes one of its filters. ``data`` is
-the record's own JSON; a pattern for it drops records whose data is not JSON.
+A pattern is an object whose leaves are lists of rules. A record matches a pattern if its values
+satisfy at least one rule of every leaf, and the mapping keeps it if it matches any pattern.
+``data`` refers to the record's JSON payload, so a pattern for it drops records that are not JSON.
+
+Sources: "Control which events Lambda sends to your function" and "Event filtering with Kinesis",
+Lambda Developer Guide.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ METADATA = (
 
 
 class Filters:
-    """Checked when made; raises ``FilterError`` for what the service refuses."""
+    """A mapping's filters. Raises ``FilterError`` for a pattern that the service would reject."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
         self._patterns = [_parsed(pattern) for pattern in patterns]
@@ -68,7 +70,7 @@ def _data(data: bytes) -> Any:
 
 
 def _matches(pattern: Mapping[str, Any], value: Any) -> bool:
-    """Every name of the pattern; ``$or`` needs one of its patterns."""
+    """Whether ``value`` matches every field of the pattern. ``$or`` needs one alternative."""
     if not isinstance(value, Mapping):
         return False
     for name, expected in pattern.items():
@@ -115,7 +117,7 @@ def _passes_named(name: str, argument: Any, value: Any) -> bool:
 
 
 def _same(rule: Any, value: Any) -> bool:
-    """As JSON: 1 is not true, and 1 is 1.0."""
+    """Compares values as JSON does: 1 equals 1.0, but not true."""
     if isinstance(rule, bool) or isinstance(value, bool):
         return rule is value
     return bool(rule == value)
@@ -148,7 +150,7 @@ def _parsed(text: str) -> dict[str, Any]:
 
 
 def _names(pattern: Mapping[str, Any]) -> set[str]:
-    """What a pattern asks of a record, also in its alternatives."""
+    """Returns the top-level fields that a pattern uses, including those under ``$or``."""
     names = set(pattern) - {"$or"}
     return names.union(*(_names(each) for each in pattern.get("$or", ())))
 

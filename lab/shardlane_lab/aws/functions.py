@@ -1,5 +1,4 @@
-"""Lambda functions on this machine: the template's handler in the real runtime client, or a handler
-in this process."""
+"""Local Lambda functions, which run either in the real runtime client or in this process."""
 
 from __future__ import annotations
 
@@ -34,15 +33,14 @@ Fingerprint = frozenset[tuple[Path, int, int]]
 
 
 def fingerprint(folder: Path) -> Fingerprint:
-    """Path, time of change (ns) and size (bytes) of each file below ``folder``, without compiled
-    ones."""
+    """Returns the path, modification time and size of each file in ``folder``, except bytecode."""
     found = set()
     for path in folder.rglob("*"):
         if "__pycache__" in path.parts or not path.is_file():
             continue
         try:
             status = path.stat()
-        except FileNotFoundError:  # an editor's file that came and went
+        except FileNotFoundError:  # An editor's temporary file has disappeared.
             continue
         found.add((path, status.st_mtime_ns, status.st_size))
     return frozenset(found)
@@ -51,9 +49,11 @@ def fingerprint(folder: Path) -> Fingerprint:
 def _tell(
     observer: Observer | None, name: str, at_ms: float, result: InvokeResult | None = None
 ) -> None:
-    """What the service counts of an invocation, or, without a ``result``, of a throttled request,
-    which is none (source: "Types of metrics for Lambda functions"). ``at_ms`` is when it began, as
-    the service dates them."""
+    """Publishes the metrics of an invocation, or of a throttled request if ``result`` is None.
+
+    As in Lambda, a throttled request is not an invocation, and the metrics have the start time
+    ``at_ms``. Source: "Types of metrics for Lambda functions".
+    """
     if observer is None:
         return
     values = {"Throttles": 1.0}
@@ -67,16 +67,16 @@ def _tell(
 
 
 MAX_REQUEST_BYTES = 6 * 1024 * 1024
-"""Of a synchronous invocation (Lambda quotas)."""
+"""The maximum payload of a synchronous invocation (Lambda quotas)."""
 ACCOUNT_CONCURRENCY = 1000
-"""The default quota of an account; bounds a function without a reservation."""
+"""An account's default quota, which limits a function without reserved concurrency."""
 
 OnLog = Callable[[str, str], None]
-"""Told of ``(function name, line)`` as it is read; must not block."""
+"""Receives ``(function name, line)`` for each log line. It must not block."""
 
 
 class LocalFunction:
-    """``invoke`` may be called concurrently; each call has a sandbox of its own."""
+    """A function whose concurrent invocations each run in their own sandbox process."""
 
     def __init__(
         self,
@@ -87,12 +87,12 @@ class LocalFunction:
         endpoints: Mapping[str, str] | None = None,
         watch: bool = False,
     ) -> None:
-        """With ``watch`` an invocation that finds the code edited loads it anew."""
+        """With ``watch``, the next invocation after an edit reloads the code."""
         self.config = config
         self._code = fingerprint(config.code_folder) if watch else None
         today = datetime.now(UTC).strftime("%Y/%m/%d")
         self.log_stream = f"{today}/[$LATEST]{uuid.uuid4().hex}"
-        """One for all sandboxes; on AWS each has its own."""
+        """All sandboxes share this log stream, whereas on AWS each has its own."""
         self._on_log = on_log
         self._observer = observer
         self._endpoints = dict(endpoints or {})
@@ -102,8 +102,8 @@ class LocalFunction:
         """One for each execution environment."""
 
     async def start(self) -> None:
-        """Warms one sandbox, so that the first invocation is no cold start. A handler that cannot
-        be loaded shows in the first invocation, as it does on AWS."""
+        """Starts one sandbox, so that the first invocation is warm. As on AWS, an error in loading
+        the handler is reported by the first invocation."""
         sandbox = self._new_sandbox()
         self._busy.add(sandbox)
         try:
@@ -112,7 +112,7 @@ class LocalFunction:
             await self._put_back(sandbox)
 
     async def stop(self) -> None:
-        """Kills every sandbox; an invocation under way comes back as failed."""
+        """Kills every sandbox. Invocations in progress return a failure."""
         sandboxes = [*self._idle, *self._busy]
         self._idle.clear()
         for sandbox in sandboxes:
@@ -122,10 +122,9 @@ class LocalFunction:
             shutil.rmtree(self._temp_folders.pop(), ignore_errors=True)
 
     async def invoke(self, event: Mapping[str, Any]) -> InvokeResult:
-        """Runs the handler with ``event``, synchronously, as a mapping does.
+        """Invokes the handler synchronously, as a mapping does.
 
-        Raises ``InvocationRefused`` when the service would not have called the handler: more
-        invocations at once than the concurrency allows, or an event over 6 MB.
+        Raises ``InvocationRefused`` if the concurrency limit is reached or the event exceeds 6 MB.
         """
         body = _body(event)
         if self._code is not None:
@@ -144,7 +143,7 @@ class LocalFunction:
         return result
 
     async def _reload_if_edited(self) -> None:
-        """Invocations under way end on the code that they have, and their sandboxes with them."""
+        """Retires all sandboxes after an edit. Running invocations finish with the old code."""
         before, self._code = self._code, fingerprint(self.config.code_folder)
         if self._code != before:
             self._log("the code changed; reloading the function")
@@ -246,7 +245,7 @@ def leave_lambda_runtime() -> None:
 
 @dataclass(kw_only=True)
 class InProcessFunction:
-    """``invoke`` is what a mapping calls."""
+    """A function whose handler runs in this process. A mapping calls ``invoke``."""
 
     handler: Handler
     wall_ms: WallClock
@@ -254,9 +253,10 @@ class InProcessFunction:
     timeout_s: float = 3.0
     memory_mb: int = 128
     duration_s: float | DurationOf = 0.0
-    """How long an invocation takes in the loop's time, besides what the handler sleeps itself."""
+    """The loop time that each invocation takes in addition to the handler's own sleeps."""
     concurrency: int | None = None
-    """Invocations at once; further ones are throttled. ``None`` is no bound."""
+    """The number of concurrent invocations above which calls are throttled. ``None`` is
+    unlimited."""
     observer: Observer | None = None
     _running: int = field(default=0, init=False)
 
@@ -285,7 +285,7 @@ class InProcessFunction:
             reason = f"Runtime exited with error: exit status {error.code or 0}"
             result = ended("Runtime.ExitError", reason, request_id)
         except Exception:
-            # The function's own failure, whatever it is: it is the invocation's result.
+            # Any exception from the handler becomes the invocation's result.
             result = _raised(request_id)
             if deadline.expired():
                 reason = f"Task timed out after {self.timeout_s:.2f} seconds"
@@ -297,7 +297,7 @@ class InProcessFunction:
 
     async def _call(self, event: dict[str, Any], context: Context) -> Any:
         leave_lambda_runtime()
-        # The handler first: what it did stays done when the invocation then times out.
+        # Run the handler first, so that its effects remain if the invocation then times out.
         returned = self.handler(event, context)
         if inspect.isawaitable(returned):
             returned = await returned
@@ -327,7 +327,7 @@ def _answered(returned: Any) -> InvokeResult:
 
 
 def _raised(request_id: str) -> InvokeResult:
-    """Of the exception that is being handled."""
+    """Returns the failure result for the exception that is being handled."""
     kind, error, trace = sys.exc_info()
     assert kind is not None
     return failure(

@@ -29,12 +29,12 @@ _TYPES: Mapping[str, tuple[str, str]] = {
     "AWS::CloudWatch::Alarm": ("AlarmName", "arn:aws:cloudwatch:{at}:alarm:{name}"),
     "AWS::CloudWatch::CompositeAlarm": ("AlarmName", "arn:aws:cloudwatch:{at}:alarm:{name}"),
 }
-"""Where a type keeps the name that the author chose, and its ARN. The service puts the time of its
-making at the end of a stream consumer's ARN, which no template knows: here it is 0."""
+"""The name property and the ARN format of each resource type. A stream consumer's ARN ends with its
+creation time, which a template cannot know, so 0 is used."""
 _REF_IS_ARN = ("AWS::SNS::Topic", "AWS::Kinesis::StreamConsumer", "AWS::Lambda::LayerVersion")
 _MAX_BUCKET_NAME, _MAX_QUEUE_NAME = 63, 80
 _NO_VALUE = object()
-"""``AWS::NoValue``: the property that has it is left out."""
+"""The result of ``AWS::NoValue``, which removes its property."""
 Properties = Mapping[str, Any]
 MAPPING = "AWS::Lambda::EventSourceMapping"
 FUNCTION = "AWS::Lambda::Function"
@@ -43,12 +43,12 @@ _VARIABLE = re.compile(r"\$\{(!?)([^}]+)\}")
 
 
 class Resolver:
-    """CloudFormation's values as they are on this machine, for every stack of an app: names and
-    ARNs are the same in every run.
+    """Resolves the values in an app's stacks to local names and ARNs, which are the same in every
+    run.
 
-    What is asked for is resolved, nothing else, so a function that is not understood matters only
-    where it is used. Sources: "Intrinsic function reference" and "Return values" of each resource
-    type, CloudFormation template reference.
+    Values are resolved on demand, so an unsupported function matters only if its value is needed.
+    Sources: "Intrinsic function reference" and the "Return values" of each resource type,
+    CloudFormation template reference.
     """
 
     def __init__(
@@ -106,7 +106,8 @@ class Resolver:
         return condition is None or self._condition(stack, condition)
 
     def name(self, stack: Stack, logical_id: str) -> str:
-        """CloudFormation would add a random suffix to one that the author did not choose."""
+        """Returns the resource's name. Unlike in CloudFormation, a generated name has no random
+        suffix."""
         kind, properties = self._resource(stack, logical_id)
         chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
         made = f"{stack.name}-{logical_id}"
@@ -127,7 +128,7 @@ class Resolver:
         )
 
     def resolve(self, stack: Stack, value: Any) -> Any:
-        """``value`` with every intrinsic function replaced."""
+        """Returns ``value`` with every intrinsic function resolved."""
         resolved = self._resolve(stack, value)
         return None if resolved is _NO_VALUE else resolved
 
@@ -231,7 +232,8 @@ class Resolver:
         raise TemplateError(f"the output {name!r} belongs to a nested stack that is not loaded")
 
     def _queue_url(self, stack: Stack, logical_id: str) -> str:
-        """No host of the internet: a client without an endpoint of its own goes nowhere."""
+        """Returns a URL under ``localhost``, so that a client without an endpoint cannot reach
+        AWS."""
         name = self.name(stack, logical_id)
         return f"http://sqs.{self.region}.localhost/{self.account}/{name}"
 

@@ -1,7 +1,7 @@
-"""The part of the Lambda API that a person needs to work with mappings and to call a function
-(source: Lambda API reference, and what the service was recorded to answer).
+"""The Lambda API operations that manage event source mappings and invoke functions.
 
-The functions run in this process's sandboxes, so this is served here and not by moto.
+This process serves them instead of moto, because it owns the functions' sandboxes. Sources: the
+Lambda API Reference and recorded responses of the service.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _Answer = tuple[int, Any, dict[str, str]]
 
 
 class _Refusal(Exception):
-    """An answer of the service that is an error."""
+    """An error response of the Lambda API."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -49,7 +49,7 @@ class _Refusal(Exception):
 
 @dataclass(slots=True)
 class Mapped:
-    """A mapping as the API knows it."""
+    """A mapping's state in the API."""
 
     spec: MappingSpec
     identity: MappingIdentity
@@ -57,7 +57,7 @@ class Mapped:
     """``LastProcessingResult``."""
 
     def shape(self, state: str | None = None) -> dict[str, Any]:
-        """The answer of GetEventSourceMapping."""
+        """Returns the GetEventSourceMapping response."""
         spec, arn = self.spec, function_arn(self.identity.function_name)
         destination = {"Destination": spec.on_failure} if spec.on_failure else {}
         return {
@@ -76,22 +76,22 @@ class Mapped:
 
 
 class Mappings(Protocol):
-    """Who runs the mappings."""
+    """The stack that runs the mappings."""
 
     @property
     def arns(self) -> Mapping[str, str]:
-        """Of streams and stream consumers, by name."""
+        """The ARNs of the streams and stream consumers, by name."""
         ...
 
     async def run_mapping(self, spec: MappingSpec) -> None:
-        """Starts it, or starts it anew where it was; a disabled one stands still."""
+        """Starts a mapping, or restarts it at its checkpoints. A disabled one stays stopped."""
         ...
 
     async def end_mapping(self, uuid: str) -> None: ...
 
 
 class LambdaApi:
-    """Serves ``functions``, which may still grow, and ``mappings`` by their UUID."""
+    """Serves the API for ``functions``, to which the owner can still add, and their mappings."""
 
     def __init__(self, functions: Mapping[str, LocalFunction], owner: Mappings) -> None:
         self._functions = functions
@@ -101,19 +101,19 @@ class LambdaApi:
         self.endpoint = ""
 
     async def start(self, port: int = 0) -> None:
-        """Listens on 127.0.0.1 (0: any free port). Raises ``LabError`` if it cannot."""
+        """Listens on 127.0.0.1. Port 0 selects a free port. Raises ``LabError`` on failure."""
         self.endpoint = f"http://{HOST}:{await self._server.start(port)}"
 
     async def stop(self) -> None:
-        """Ends every connection; what a caller still waits for is not answered."""
+        """Closes every connection without responding to pending requests."""
         await self._server.stop()
 
     def variables(self) -> dict[str, str]:
-        """For the environment of the AWS CLI, an SDK, or a function."""
+        """Returns the endpoint variable for the AWS CLI, an SDK or a function."""
         return {"AWS_ENDPOINT_URL_LAMBDA": self.endpoint}
 
     def _handle(self, request: Request, reply: Reply) -> None:
-        # A caller that goes away does not end the invocation, on AWS neither.
+        # As on AWS, an invocation continues if its caller disconnects.
         self._server.run(self._respond(request, reply))
 
     async def _respond(self, request: Request, reply: Reply) -> None:
@@ -195,7 +195,7 @@ class LambdaApi:
         return 202, self._mapped(made.uuid).shape("Creating"), {}
 
     def _check(self, arn: str | None, name: str, body: Mapping[str, Any]) -> None:
-        """As the service does it, in its order and its words."""
+        """Validates a new mapping in the same order and with the same messages as the service."""
         invalid = "InvalidParameterValueException"
         if not arn:
             raise _Refusal(invalid, "Unrecognized event source.")
@@ -267,7 +267,7 @@ class LambdaApi:
 
 
 def _parameters(body: Mapping[str, Any]) -> dict[str, Any]:
-    """What a request can change of a mapping."""
+    """Returns the ``MappingSpec`` fields that a request can set."""
     try:
         config = mapping_config(body)
     except MappingError as error:
@@ -280,7 +280,8 @@ def _parameters(body: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _plain(name: str) -> str:
-    """Of a name, ARN or partial ARN, with any qualifier: there is one version of each here."""
+    """Extracts the function's name from a name, ARN or partial ARN. Qualifiers are ignored, because
+    a local function has only one version."""
     return re.sub(r"^.*\bfunction:", "", name).split(":")[0]
 
 
@@ -294,7 +295,7 @@ def _page(query: _Query) -> tuple[int, int]:
 
 
 def _function_shape(config: FunctionConfig) -> dict[str, Any]:
-    """The answer of GetFunctionConfiguration."""
+    """Returns the GetFunctionConfiguration response."""
     return {
         "FunctionName": config.name,
         "FunctionArn": config.arn,

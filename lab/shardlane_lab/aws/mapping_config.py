@@ -24,7 +24,7 @@ _PARAMETERS: Mapping[str, tuple[str, int, int]] = {
     "BisectBatchOnFunctionError": ("bisect_batch_on_function_error", 0, 1),
     "TumblingWindowInSeconds": ("tumbling_window_s", 0, 900),
 }
-"""Field, lowest and highest value of each number, by the service's name."""
+"""Maps each numeric parameter's API name to its field, minimum and maximum."""
 _OTHERS = {
     "StartingPosition",
     "StartingPositionTimestamp",
@@ -71,7 +71,7 @@ class Undocumented:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MappingConfig:
-    """Checked when made; raises ``MappingError`` naming the parameter and its range."""
+    """A mapping's parameters. An invalid value raises ``MappingError`` with the valid range."""
 
     starting_position: StartingPosition
     starting_timestamp_s: float | None = None
@@ -85,12 +85,12 @@ class MappingConfig:
     bisect_batch_on_function_error: bool = False
     report_batch_item_failures: bool = False
     tumbling_window_s: int = 0
-    """0 is none."""
+    """0 disables tumbling windows."""
     filters: tuple[str, ...] = ()
     """JSON patterns; a record that matches one of them is kept."""
     event_count_metrics: bool = False
     on_failure: Literal["sqs", "sns", "s3"] | None = None
-    """The kind of the destination; S3 gets the event along with the message."""
+    """The type of the on-failure destination. An S3 destination also receives the event."""
     undocumented: Undocumented = field(default_factory=Undocumented)
 
     def __post_init__(self) -> None:
@@ -119,7 +119,7 @@ class MappingConfig:
             )
 
     def as_properties(self) -> dict[str, Any]:
-        """As the Lambda API shows them, without the destination."""
+        """Returns the parameters in the format of the Lambda API, without the destination."""
         shape: dict[str, Any] = {
             name: getattr(self, attribute) for name, (attribute, _, _) in _PARAMETERS.items()
         }
@@ -148,9 +148,9 @@ RECOMMENDED = MappingConfig(
 
 
 def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
-    """From the properties of ``AWS::Lambda::EventSourceMapping`` or a request of
-    ``CreateEventSourceMapping``. Raises ``MappingError``, also for a property that does not
-    apply to Kinesis."""
+    """Parses the properties of an ``AWS::Lambda::EventSourceMapping`` or a
+    ``CreateEventSourceMapping`` request. Raises ``MappingError`` for an invalid property, or one
+    that does not apply to Kinesis."""
     unknown = sorted(set(properties) - set(_PARAMETERS) - _OTHERS)
     if unknown:
         raise MappingError(f"{', '.join(unknown)}: not supported for a Kinesis mapping")
@@ -184,22 +184,22 @@ def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
 
 
 def on_failure(properties: Mapping[str, Any]) -> str | None:
-    """The ARN of the destination."""
+    """Returns the ARN of the on-failure destination, if there is one."""
     destination = properties.get("DestinationConfig", {}).get("OnFailure", {}).get("Destination")
     return destination or None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MappingIdentity:
-    """Who the mapping is: what its events, messages and metrics name."""
+    """The names and ARNs that appear in a mapping's events, messages and metrics."""
 
     uuid: str
     function_name: str
     stream_arn: str
     consumer_arn: str | None = None
-    """Of the registered stream consumer; ``None`` is a mapping on the stream itself."""
+    """The ARN of the registered stream consumer, or ``None`` for a standard mapping."""
     role_arn: str | None = None
-    """The function's; ``None`` is one that is called like it."""
+    """The ARN of the function's role. By default, the role has the function's name."""
 
     @property
     def source_arn(self) -> str:

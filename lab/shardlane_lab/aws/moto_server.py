@@ -1,6 +1,8 @@
-"""``python -m shardlane_lab.aws.moto_server PORT``: a process of its own, so that moto's work
-does not delay what the lab measures. It says its port in one line of JSON and ends when its
-standard input does, which happens when the lab is gone, however it went."""
+"""Runs moto as ``python -m shardlane_lab.aws.moto_server PORT``.
+
+It has its own process, so that its work does not delay what the lab measures. It prints its port as
+a JSON line, and exits when its standard input closes, which happens however the lab ends.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +37,13 @@ SERVICES = {
     "sqs": "SQS",
     "sts": "STS",
 }
-"""By the name that a request is signed with. moto has more, its own Kinesis among them; a client
-that ended up there by a wrong endpoint would see another stream and no limits."""
+"""The allowed services, by signing name. moto's other services are rejected. Otherwise, a client
+with a wrong endpoint would reach moto's Kinesis, which has other streams and no limits."""
 _SIGNED_FOR = re.compile(r"Credential=[^/]+/[^/]*/[^/]*/([^/]+)/aws4_request")
 
 
 class LockedApplication:
-    """A WSGI application."""
+    """A WSGI application that passes requests to moto one at a time."""
 
     def __init__(self, application: WSGIApplication) -> None:
         self._application = application
@@ -53,7 +55,7 @@ class LockedApplication:
             return _refuse(
                 start_response, f"{service!r} is not available locally; use one of {_NAMES}"
             )
-        # Read before the lock: a client that sends slowly holds up nobody.
+        # Read the body before taking the lock, so that a slow client does not block the others.
         length = -1 if environ.get("wsgi.input_terminated") else environ.get("CONTENT_LENGTH")
         body = environ["wsgi.input"].read(int(length or 0))
         environ["wsgi.input"] = io.BytesIO(body)
@@ -66,7 +68,8 @@ _NAMES = ", ".join(sorted(SERVICES.values()))
 
 
 def signed_for(environ: WSGIEnvironment) -> str | None:
-    """The service in the signature; ``None`` without one (a presigned URL of S3, say)."""
+    """Returns the service in the Authorization header, or ``None`` if there is no such header, as
+    with a presigned S3 URL."""
     found = _SIGNED_FOR.search(environ.get("HTTP_AUTHORIZATION", ""))
     return found.group(1).lower() if found else None
 
@@ -91,14 +94,14 @@ HOST = "127.0.0.1"
 
 
 class Handler(MotoRequestHandler):
-    """Keeps connections open, and quiet."""
+    """A request handler that keeps connections open and does not log."""
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    """Head and body leave in two writes; with the algorithm each answer would wait 40 ms."""
+    """The headers and the body are separate writes, so Nagle's algorithm would add 40 ms."""
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-        """Nothing: an answer's status is the client's business."""
+        """Does not log, because the client reports the status of its requests."""
 
 
 def make(port: int) -> BaseWSGIServer:

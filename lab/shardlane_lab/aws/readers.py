@@ -17,9 +17,10 @@ from shardlane_lab.kinesis.errors import ServiceError
 BETWEEN_SUBSCRIPTIONS_S = 5.0
 """A new subscription is rejected within five seconds of the last."""
 RESUBSCRIBE_DELAY_S = 1.0
-"""Fixed: backing off further would only add to the delay of what waits in the shard."""
+"""The delay is constant, because a backoff would only delay the shard's records further."""
 SILENCE_S = 35.0
-"""An idle subscription gets an event every few seconds: one that is silent for so long is dead."""
+"""An idle subscription gets an event every few seconds, so one that is silent this long has
+failed."""
 TRANSIENT_ERRORS = frozenset(
     {
         "ProvisionedThroughputExceededException",
@@ -38,24 +39,28 @@ Position = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollTiming:
-    """When a standard mapping polls a shard: durations in seconds. Source of the base rate:
-    "Polling and batching streams", Lambda Developer Guide: once a second a shard, and on at once
-    while there is more."""
+    """When a standard mapping polls a shard. Durations are in seconds.
+
+    Lambda polls each shard once per second, and continues without that pause while more records are
+    available. Source: "Polling and batching streams", Lambda Developer Guide.
+    """
 
     interval_s: float = 1.0
     jitter_s: float = 0.0
     """Standard deviation of the interval."""
     hiccup_probability: float = 0.0
-    """Of a poll that comes late, by ``hiccup_mean_s`` on average (exponential)."""
+    """The probability that a poll is late by an exponential delay with the mean
+    ``hiccup_mean_s``."""
     hiccup_mean_s: float = 0.0
     before_invoke_s: float = 0.0
-    """Between the poll's response and the invocation."""
+    """The delay between a poll's response and the invocation."""
     catch_up_s: float = 0.2
-    """Between two polls while there is more: the shard's 5 calls a second."""
+    """The interval while more records are available, which matches the limit of 5 calls per
+    second."""
 
     @classmethod
     def exact(cls) -> PollTiming:
-        """As documented, without noise."""
+        """Returns the documented timing, without noise."""
         return cls()
 
     @classmethod
@@ -70,7 +75,7 @@ class PollTiming:
         )
 
     def next_s(self, behind: bool, rng: random.Random) -> float:
-        """From the start of one poll to the start of the next."""
+        """Returns the time from the start of one poll to the start of the next."""
         if behind:
             return self.catch_up_s
         pause_s = self.interval_s
@@ -119,8 +124,8 @@ class EventSource:
 
 
 class Poller:
-    """Reads one shard by polling: a mapping on the stream itself. ``again`` is where reading starts
-    anew should the first iterator expire before it brought a record."""
+    """Polls one shard for a standard mapping. If an iterator expires before any record has been
+    read, reading restarts at ``again``."""
 
     def __init__(self, source: EventSource, shard: Backlog, again: Position) -> None:
         self._source = source
@@ -129,7 +134,7 @@ class Poller:
         self.positioned = asyncio.Event()
 
     async def read(self, start: Position) -> None:
-        """Until the end of the shard."""
+        """Reads until the shard ends."""
         iterator: str | None = await self._open(start)
         self.positioned.set()
         clock = asyncio.get_running_loop().time
@@ -146,8 +151,7 @@ class Poller:
         self._shard.close()
 
     async def _poll(self, iterator: str) -> dict[str, Any]:
-        """Keeps the iterator through throttling; opens a new one after the last record read when
-        it has expired."""
+        """Calls GetRecords. An expired iterator is replaced with one after the last record read."""
         try:
             return await self._source.call("GetRecords", {"ShardIterator": iterator})
         except ServiceError as error:
@@ -172,10 +176,10 @@ class Poller:
 
 
 class Subscriber:
-    """Reads one shard by enhanced fan-out: a mapping on a registered stream consumer. ``again`` is
-    where the next subscription starts should the first bring no event.
+    """Reads one shard with enhanced fan-out. If the first subscription has no event, the next one
+    starts at ``again``.
 
-    Source: ``SubscribeToShard``, Kinesis API reference: a subscription ends after five minutes.
+    A subscription ends after five minutes (``SubscribeToShard``, Kinesis API Reference).
     """
 
     def __init__(self, source: EventSource, shard: Backlog, again: Position) -> None:
@@ -187,7 +191,7 @@ class Subscriber:
         self.positioned = asyncio.Event()
 
     async def read(self, start: Position) -> None:
-        """Until the end of the shard, through as many subscriptions as it takes."""
+        """Reads until the shard ends, and renews the subscription as needed."""
         await self._drain(await self._subscribe(start))
         while not self._shard.closed:
             await self._drain(await self._subscribe(self._next))

@@ -1,9 +1,9 @@
-"""Runs inside the sandbox, before the handler, as ``… runtime_child HANDLER``.
+"""The entry point of a sandbox process, which is started as ``… runtime_child HANDLER``.
 
-It starts the real runtime client (``awslambdaric``) and keeps one thread on its standard input,
-which the kernel closes when the parent goes away, however it went: so a killed lab leaves no
-sandbox behind, not even one whose handler never returns. Only the standard library is imported
-here, because what is imported here counts as the handler's cold start and memory.
+It runs the real runtime client (``awslambdaric``), while a thread watches standard input. The
+kernel closes that however the lab ends, so a killed lab leaves no sandbox behind, even if a handler
+never returns. This module imports only the standard library, because its imports count toward the
+handler's cold start and memory.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import threading
 
 def _end_with_parent(stdin: int) -> None:
     os.read(stdin, 1)
-    os.killpg(0, signal.SIGKILL)  # the sandbox leads a group of its own
+    os.killpg(0, signal.SIGKILL)  # The sandbox has its own process group.
 
 
 def main() -> None:
     stdin, nothing = os.dup(0), os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)  # a handler that reads its input finds none, as on AWS
+    os.dup2(nothing, 0)  # As on AWS, the handler's standard input is empty.
     threading.Thread(target=_end_with_parent, args=(stdin,), daemon=True).start()
     from awslambdaric import lambda_runtime_client
     from awslambdaric.__main__ import main as run

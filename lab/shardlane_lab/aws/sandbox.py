@@ -1,8 +1,8 @@
-"""The runtime process of an execution environment: the real runtime client, which asks its Runtime
-API for events, and whose output is read line by line.
+"""The process of an execution environment. It runs the real runtime client against a local Runtime
+API, and its output is read line by line.
 
 Sources: "Using the Lambda runtime API", "Defined runtime environment variables" and "Lambda log
-formats", Developer Guide; the service's words for failures are those of the ``Invoke`` operation.
+formats", Lambda Developer Guide. Error messages match those of the ``Invoke`` operation.
 """
 
 from __future__ import annotations
@@ -29,18 +29,19 @@ from shardlane_lab.kinesis.account import LOCAL_REGION as LOCAL_REGION
 from shardlane_lab.kinesis.http import HttpServer, Reply, Request
 
 INIT_LIMIT_S = 10.0
-"""How long the service lets the code outside of the handler run (Lambda quotas)."""
+"""The time limit for initialization code outside the handler (Lambda quotas)."""
 MAX_RESPONSE_BYTES = 6 * 1024 * 1024 + 100
-"""Of a synchronous invocation (Lambda quotas; the service's message gives the exact number)."""
+"""The maximum response of a synchronous invocation (Lambda quotas). The exact number is from the
+service's error message."""
 MAX_LINE_BYTES = 1024 * 1024
-"""Of a log event (CloudWatch Logs quotas); a longer line is cut there."""
+"""The maximum size of a log event (CloudWatch Logs quotas). A longer line is split."""
 KEPT_LINES = 10_000
-"""Of one invocation, the newest; the callback saw them all."""
+"""How many of its last log lines an invocation's result keeps. The callback receives all lines."""
 _API = "/2018-06-01/runtime"
 _JSON = {"Content-Type": "application/json"}
-"""On every answer: without it the runtime client dies of a segmentation fault."""
+"""Every response needs this header, or the runtime client crashes with a segmentation fault."""
 _KEPT = ("PATH", "SYSTEMROOT", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
-"""What the interpreter itself may need to start."""
+"""The inherited variables, which the interpreter may need in order to start."""
 
 
 def function_arn(name: str, region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT) -> str:
@@ -53,22 +54,22 @@ def role_arn(name: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FunctionConfig:
-    """One Lambda function, read from the template or written by hand in a test. Folders must
-    exist; limits are those of the newest API model."""
+    """The configuration of a Lambda function, from a template or a test. Its folders must exist,
+    and its limits are those of the newest API model."""
 
     name: str
     handler: str
     """``module.function``."""
     code_folder: Path
     layer_folders: tuple[Path, ...] = ()
-    """In the template's order; a later one lies over an earlier one."""
+    """The layers in template order. A later layer overrides an earlier one."""
     missing_layers: tuple[str, ...] = ()
     """The layers that have no local folder, such as one that the app refers to by its ARN."""
     environment: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float = 3.0
     memory_mb: int = 128
     runtime: str = "python3.13"
-    """What the template asks for. The code runs in the interpreter that runs the lab."""
+    """The template's runtime. The code always runs in the lab's own interpreter."""
     reserved_concurrency: int | None = None
     log_group: str | None = None
     """The template's log group; ``None`` is the service's ``/aws/lambda/NAME``."""
@@ -98,7 +99,7 @@ class FunctionConfig:
 
     @property
     def identity_arn(self) -> str:
-        """The role that invokes: the event's ``invokeIdentityArn``."""
+        """The ARN of the function's role, which is the event's ``invokeIdentityArn``."""
         return self.role_arn or role_arn(self.name)
 
     @property
@@ -108,23 +109,23 @@ class FunctionConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvokeResult:
-    """The answer of the ``Invoke`` operation (Lambda API reference), parsed."""
+    """The parsed response of the ``Invoke`` operation (Lambda API Reference)."""
 
     payload: Any = None
-    """What the handler returned; ``None`` also when it failed."""
+    """The handler's return value, or ``None`` if it failed."""
     error: Mapping[str, Any] | None = None
     """``errorType``, ``errorMessage`` and, where the handler raised, ``stackTrace``."""
     function_error: Literal["Handled", "Unhandled"] | None = None
-    """The header ``X-Amz-Function-Error``; ``None`` is success."""
+    """The ``X-Amz-Function-Error`` header, or ``None`` after a success."""
     duration_ms: float = 0.0
-    """From handing over the event to the answer; without the cold start."""
+    """The time from delivering the event to the response, excluding a cold start."""
     init_duration_ms: float | None = None
-    """Of a cold start; ``None`` when the sandbox was warm."""
+    """The duration of the cold start, or ``None`` if the sandbox was warm."""
     max_memory_mb: int | None = None
-    """Peak resident memory of the sandbox so far; ``None`` where the system cannot tell."""
+    """The sandbox's peak resident memory so far, or ``None`` if the system does not report it."""
     request_id: str = ""
     log_lines: tuple[str, ...] = ()
-    """What this invocation wrote, with the service's START, END and REPORT lines."""
+    """The invocation's log, including the START, END and REPORT lines."""
 
     @property
     def failed(self) -> bool:
@@ -136,14 +137,14 @@ def failure(error: Mapping[str, Any]) -> InvokeResult:
 
 
 def ended(kind: str, reason: str, request_id: str) -> InvokeResult:
-    """Of an invocation whose process gave no answer."""
+    """Returns the result of an invocation whose process did not respond."""
     message = f"RequestId: {request_id} Error: {reason}"
     return failure({"errorType": kind, "errorMessage": message})
 
 
 def system_wall_ms() -> float:
-    """Epoch milliseconds. The sandbox is a process of its own and counts down to its deadline by
-    the system's clock, so no other clock can be right here."""
+    """Returns the system time in epoch milliseconds. A sandbox is a separate process that checks
+    its deadline against the system clock, so no other clock can be used here."""
     return time.time_ns() / 1e6
 
 
@@ -174,7 +175,8 @@ class Sandbox:
         self._lines: deque[str] = deque(maxlen=KEPT_LINES)
         loop = asyncio.get_running_loop()
         self._ready: asyncio.Future[InvokeResult | None] = loop.create_future()
-        """Done when the runtime asks for its first event, or says why it never will."""
+        """Completes when the runtime requests its first event or reports an initialization
+        error."""
         self._events: asyncio.Queue[tuple[dict[str, str], bytes]] = asyncio.Queue()
         self._outcome: asyncio.Future[InvokeResult | None] = loop.create_future()
         self._request_id = ""
@@ -197,8 +199,8 @@ class Sandbox:
         return self._process is not None and self._process.returncode is None
 
     async def start(self) -> InvokeResult | None:
-        """Starts the process and waits until it asks for work; anything but ``None`` is why it
-        never will."""
+        """Starts the process and waits for its initialization. Returns the failure, or ``None`` on
+        success."""
         self._unusable = True
         self._write(f"INIT_START Runtime Version: {local_runtime()} (local)")
         address = f"127.0.0.1:{await self._api.start()}"
@@ -210,13 +212,14 @@ class Sandbox:
                 "-m",
                 f"{__package__}.runtime_child",
                 self._config.handler,
-                cwd=self._config.code_folder,  # with -m it is the first place to import from
+                # With -m, the working directory comes first on the import path.
+                cwd=self._config.code_folder,
                 env={"TMPDIR": str(self.temp_folder)} | environment,
-                stdin=asyncio.subprocess.PIPE,  # it closes when the lab is gone, however it went
+                stdin=asyncio.subprocess.PIPE,  # This pipe closes however the lab ends.
                 stdout=self._logs.write_fd,
                 stderr=self._logs.write_fd,
-                # Ctrl-C at the terminal goes to the lab alone, which ends its sandboxes in order;
-                # and the handler's own children can be killed with it.
+                # Only the lab receives Ctrl+C, so that it can stop its sandboxes in order. A
+                # separate session also lets it kill the handler's child processes.
                 start_new_session=True,
             )
         finally:
@@ -227,8 +230,8 @@ class Sandbox:
         return problem
 
     async def run(self, event: bytes) -> InvokeResult:
-        """Starts the process if there is none yet, and hands ``event`` over. If this is cancelled
-        the handler may still run, so the sandbox cannot be used again."""
+        """Invokes the handler with ``event``, and starts the process first if necessary. After a
+        cancellation, the handler may still be running, so the sandbox becomes unusable."""
         self._lines.clear()
         self._request_id = str(uuid.uuid4())
         clock = asyncio.get_running_loop().time
@@ -258,7 +261,7 @@ class Sandbox:
         )
 
     async def stop(self) -> None:
-        """Kills the process and everything it started; may be called twice."""
+        """Kills the process and its children. Calling it again has no effect."""
         self._kill()
         if self._process is not None:
             await self._process.wait()
@@ -272,7 +275,8 @@ class Sandbox:
     async def _within(
         self, answer: asyncio.Future[InvokeResult | None], limit_s: float
     ) -> InvokeResult | None:
-        """The answer, or what the process came to instead; with all that it wrote until then."""
+        """Waits for ``answer``, a timeout or the process's exit, and returns the matching result
+        after reading the output so far."""
         assert self._process is not None
         over = asyncio.ensure_future(self._process.wait())
         try:
@@ -290,7 +294,7 @@ class Sandbox:
         else:
             reason = _exit_reason(self._process.returncode)
             result = ended("Runtime.ExitError", reason, self._request_id)
-        if self._logs is not None:  # it is gone when someone stopped the sandbox meanwhile
+        if self._logs is not None:  # The pipe is closed if the sandbox was stopped in the meantime.
             self._logs.drain()
         return result
 
@@ -298,9 +302,9 @@ class Sandbox:
         if self._process is None or self._killed:
             return
         self._killed = True
-        # Also when the process ended by itself: what it started may still run. Its group's
-        # number cannot be given to anyone else while a member is left. macOS raises PermissionError
-        # for a group in which every process has exited.
+        # Kill the group even if the process has exited, because its children may still be running.
+        # A group's ID is not reused while it has members. macOS raises PermissionError for a group
+        # in which every process has exited.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
@@ -352,7 +356,7 @@ class Sandbox:
         self._on_line(line)
 
     def _reported(self, result: InvokeResult) -> InvokeResult:
-        """With the memory used and the last lines."""
+        """Writes the END and REPORT lines, and adds the memory use and the log to the result."""
         assert self._process is not None
         result = replace(result, max_memory_mb=_peak_memory_mb(self._process.pid))
         parts = [
@@ -373,11 +377,12 @@ class Sandbox:
 
 
 _ENDS_RUNTIME = ("Function.ResponseSizeTooLarge", "Sandbox.Timedout", "Runtime.ExitError")
-"""The runtime client ends itself when its answer is refused."""
+"""The errors after which the process is unusable. The runtime client exits if its response is
+rejected."""
 
 
 def _peak_memory_mb(pid: int) -> int | None:
-    """``None`` for a process that ended, and where there is no ``/proc``."""
+    """Returns ``None`` if the process has exited or the system has no ``/proc``."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
     except OSError:
@@ -392,7 +397,7 @@ def _settle(future: asyncio.Future[InvokeResult | None], result: InvokeResult | 
 
 
 def _exit_reason(returncode: int) -> str:
-    """As the service words it after "Error: "."""
+    """Returns the text that follows "Error: " in Lambda's message."""
     if returncode < 0:
         # macOS appends the number, as in "Killed: 9".
         name = (signal.strsignal(-returncode) or str(-returncode)).partition(":")[0]
@@ -408,23 +413,23 @@ def _text(line: bytes) -> str:
 
 
 class LogPipe:
-    """A pipe whose write end a process holds.
+    """The pipe that receives a sandbox's output.
 
-    The running loop reads it as data comes; ``drain`` reads at once what is there, so that
-    everything a handler wrote before it answered belongs to its invocation.
+    The event loop reads it as data arrives. ``drain`` reads everything that is available, so that
+    all output before a handler's response is attributed to that invocation.
     """
 
     def __init__(self, on_line: Callable[[str], None]) -> None:
         self._on_line = on_line
         self._rest = b""
-        """What has no end yet."""
+        """The incomplete last line."""
         self._read_fd, self.write_fd = os.pipe()
         os.set_blocking(self._read_fd, False)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._read_fd, self.drain)
 
     def close_write_end(self) -> None:
-        """In this process; the child has its own."""
+        """Closes this process's copy of the write end. The child keeps its own."""
         os.close(self.write_fd)
 
     def drain(self) -> None:
@@ -454,12 +459,12 @@ class LogPipe:
 def sandbox_environment(
     config: FunctionConfig, runtime_api: str, log_stream: str, endpoints: Mapping[str, str]
 ) -> dict[str, str]:
-    """The service's variables, the function's own, and nothing of the user's, so that no handler on
-    a laptop can reach a real account or behave by accident.
+    """Returns a sandbox's environment: Lambda's variables and the function's own. The user's are
+    excluded, so that a handler cannot reach a real account or depend on the local shell.
 
-    ``endpoints`` are ``AWS_ENDPOINT_URL`` and its per-service forms; the function's variables
-    lie under them and under the reserved ones, as the service refuses to let them be set. A
-    service without an endpoint gets a closed port, not AWS.
+    ``endpoints`` has ``AWS_ENDPOINT_URL`` and its per-service forms. They override the function's
+    variables, and so do the variables that Lambda reserves. A service without an endpoint is
+    directed to a closed port instead of AWS.
     """
     layers = [each / "python" for each in reversed(config.layer_folders)]
     path = [str(each.resolve()) for each in layers if each.is_dir()]
@@ -484,7 +489,7 @@ def sandbox_environment(
         "AWS_LAMBDA_LOG_STREAM_NAME": log_stream,
         "AWS_LAMBDA_RUNTIME_API": runtime_api,
         "LAMBDA_TASK_ROOT": str(config.code_folder.resolve()),
-        # Dummies; and no profile, no metadata service to look real ones up.
+        # Use dummy credentials, and disable the profiles and the metadata service.
         "AWS_ACCESS_KEY_ID": "local",
         "AWS_SECRET_ACCESS_KEY": "local",
         "AWS_SESSION_TOKEN": "local",

@@ -1,4 +1,4 @@
-"""The other services of an app, by moto, and what the template makes in them."""
+"""Starts moto for an app's other services, and creates the template's resources in it."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ ENDPOINT_VARIABLES = (
     "AWS_ENDPOINT_URL_SQS",
     "AWS_ENDPOINT_URL_STS",
 )
-"""Where the AWS CLI and the SDKs look for each service's endpoint."""
+"""The variables from which the AWS CLI and the SDKs read each service's endpoint."""
 
 
 class LocalAws:
-    """``await start()``, then ``client`` and ``variables``, then ``await stop()``."""
+    """The moto process. ``client`` and ``variables`` work between ``start`` and ``stop``."""
 
     def __init__(self) -> None:
         self._process: asyncio.subprocess.Process | None = None
         self.endpoint = ""
 
     async def start(self, port: int = 0) -> None:
-        """Listens on 127.0.0.1 (0: any free port). Raises ``ProcessError`` if it cannot."""
+        """Listens on 127.0.0.1. Port 0 selects a free port. Raises ``ProcessError`` on failure."""
         if importlib.util.find_spec("moto") is None:
             raise ModuleNotFoundError("the local services need moto", name="moto")
         self._process = await asyncio.create_subprocess_exec(
@@ -55,7 +55,7 @@ class LocalAws:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=_environment(),
-            start_new_session=True,  # Ctrl-C goes to the lab alone, which ends this in order
+            start_new_session=True,  # Only the lab receives Ctrl+C, and it then stops this process.
         )
         try:
             said = await self._first_line()
@@ -79,7 +79,7 @@ class LocalAws:
         return said
 
     async def stop(self) -> None:
-        """Everything in them is gone. May be called twice."""
+        """Stops the process, which discards all of its data. Calling it again has no effect."""
         process, self._process = self._process, None
         if process is None:
             return
@@ -90,18 +90,19 @@ class LocalAws:
             process.stdin.close()
 
     def client(self, service: str) -> Any:
-        """A boto3-like client (``dynamodb``, ``sqs``, ``s3``, ``sns``, ``logs``,
-        ``cloudwatch``); it blocks, so call it in a thread."""
+        """Returns a botocore client for ``dynamodb``, ``sqs``, ``s3``, ``sns``, ``logs`` or
+        ``cloudwatch``. Its calls block, so make them in a thread."""
         return local_client(service, self.endpoint)
 
     def variables(self) -> dict[str, str]:
-        """For the environment of the AWS CLI, an SDK, or a function. Calls to a service that is
-        not here come here too, and are told so: without an endpoint they would go to AWS."""
+        """Returns the endpoint variables for the AWS CLI, an SDK or a function. Unsupported
+        services are also directed here and rejected, because their calls would otherwise go to
+        AWS."""
         return dict.fromkeys(("AWS_ENDPOINT_URL", *ENDPOINT_VARIABLES), self.endpoint)
 
 
 def local_client(service: str, endpoint: str, region: str = LOCAL_REGION) -> Any:
-    """Looks at nothing of the user's: no profile, no credentials, no proxy, no endpoint."""
+    """Creates a client that ignores the user's profile, credentials, proxy and endpoints."""
     with _MAKING:
         return _session().create_client(
             service,
@@ -114,12 +115,13 @@ def local_client(service: str, endpoint: str, region: str = LOCAL_REGION) -> Any
 
 
 _MAKING = threading.Lock()
-"""A session makes one client at a time."""
+"""A botocore session cannot create clients concurrently."""
 
 
 @cache
 def _session() -> botocore.session.Session:
-    """One for all clients: each session reads botocore's data anew, for 0.3 s of CPU."""
+    """Returns the shared session. Each new session takes 0.3 s of CPU time to load botocore's
+    data."""
     nowhere = (None, None, os.devnull, None)
     return botocore.session.Session(
         {
@@ -131,7 +133,7 @@ def _session() -> botocore.session.Session:
 
 
 def _environment() -> dict[str, str]:
-    """moto reads credentials and settings from the environment; it gets none of the user's."""
+    """Returns moto's environment, without the user's AWS credentials and settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     return kept | {
         "AWS_ACCESS_KEY_ID": "local",
@@ -158,7 +160,7 @@ _TABLE_PARTS = ("AttributeDefinitions", "KeySchema", "LocalSecondaryIndexes")
 
 
 def create_resources(resources: Iterable[ResourceSpec], client: Client) -> None:
-    """Blocks; ``client`` gives the client of a service by its name."""
+    """Creates the resources with blocking calls. ``client`` returns the client for a service."""
     for each in resources:
         _CREATE[each.type](each.name, each.properties, client)
 
@@ -185,7 +187,8 @@ def _bucket(name: str, properties: Properties, client: Client) -> None:
 
 
 def _table(name: str, properties: Properties, client: Client) -> None:
-    """On demand, whatever the template says: nothing here costs by capacity."""
+    """Creates a table in on-demand mode whatever the template says, because capacity is not
+    modeled."""
     dynamodb = client("dynamodb")
     parts = {each: properties[each] for each in _TABLE_PARTS if each in properties}
     indexes = [
@@ -219,7 +222,7 @@ _CREATE: Mapping[str, Callable[[str, Properties, Client], None]] = {
 
 
 def destination(arn: str, mapping_uuid: str, client: Client) -> Destination:
-    """Sends in a thread."""
+    """Returns an on-failure destination that sends its messages from a thread."""
     send = _sender(arn, mapping_uuid, client)
 
     async def deliver(message: dict[str, Any]) -> None:

@@ -49,19 +49,19 @@ class StackOptions:
     """How the services behave and where they listen."""
 
     kinesis_port: int = 0
-    """On 127.0.0.1; 0 is any free one."""
+    """The port on 127.0.0.1. 0 selects a free port."""
     aws_port: int = 0
     delays: Delays = field(default_factory=Delays.none)
     limits: Limits = field(default_factory=Limits)
     timing: PollTiming = field(default_factory=PollTiming.exact)
     seed: int = 0
     watch: bool = False
-    """Whether a function whose files were edited is loaded anew."""
+    """Whether to reload a function after its files are edited."""
 
 
 class LocalStack:
-    """An async context manager: inside it everything runs and every mapping reads. Nothing of it
-    outlives it, and nothing of it reaches AWS."""
+    """An async context manager that runs all services, functions and mappings of an app. They stop
+    when it exits, and none of them calls AWS."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class LocalStack:
         on_log: OnLog | None = None,
         observer: Observer | None = None,
     ) -> None:
-        """``on_log`` and ``observer`` are told beside CloudWatch; they must not block."""
+        """``on_log`` and ``observer`` receive the same data as CloudWatch. They must not block."""
         self._template = template
         self._options = options or StackOptions()
         self._on_log = on_log
@@ -86,16 +86,16 @@ class LocalStack:
         self._places: dict[str, LogPlace] = {}
         self._feed = CloudWatchFeed(self._aws.client, self._places)
         self._mappings: dict[str, tuple[EventSourceMapping, asyncio.Task[None]]] = {}
-        """Those that read, by UUID."""
+        """The running mappings, by UUID."""
         self._checkpoints: dict[str, Checkpoints] = defaultdict(Checkpoints)
         self._tasks: list[asyncio.Task[None]] = []
         self._stack = AsyncExitStack()
         self.functions: dict[str, LocalFunction] = {}
-        """By name."""
+        """The functions by name."""
         self._lambda = LambdaApi(self.functions, self)
         self.kinesis_endpoint = ""
         self.arns: dict[str, str] = {}
-        """Of streams and stream consumers, by name."""
+        """The ARNs of the streams and stream consumers, by name."""
 
     async def __aenter__(self) -> LocalStack:
         try:
@@ -109,7 +109,7 @@ class LocalStack:
         await self._stack.aclose()
 
     def variables(self) -> dict[str, str]:
-        """For the environment of the AWS CLI, boto3 and other SDKs."""
+        """Returns the environment variables that direct the AWS CLI and the SDKs to this stack."""
         return {
             "AWS_ACCESS_KEY_ID": "local",
             "AWS_SECRET_ACCESS_KEY": "local",
@@ -119,15 +119,15 @@ class LocalStack:
         }
 
     def aws_client(self, service: str) -> Any:
-        """A client of one of the services from moto; it blocks."""
+        """Returns a blocking client for one of moto's services."""
         return self._aws.client(service)
 
     async def publish(self) -> None:
-        """Sends to CloudWatch what has gathered, without waiting for the next second."""
+        """Sends the buffered logs and metrics to CloudWatch immediately."""
         await self._feed.publish()
 
     async def wait(self) -> None:
-        """Until a part fails, and raises what it failed of."""
+        """Waits until a part of the stack fails, and raises its error."""
         await asyncio.gather(*self._tasks)
 
     # --- starting, in this order --------------------------------------------------------------
@@ -185,7 +185,7 @@ class LocalStack:
         self.functions[config.name] = function
 
     async def run_mapping(self, spec: MappingSpec) -> None:
-        """Starts it, or starts it anew where it was; a disabled one stands still."""
+        """Starts a mapping, or restarts it at its checkpoints. A disabled one stays stopped."""
         await self.end_mapping(spec.uuid)
         function = self.functions[spec.function]
         identity = MappingIdentity(
@@ -227,8 +227,8 @@ class LocalStack:
             await asyncio.wait((task,))
 
     def _caller(self, spec: MappingSpec) -> Caller:
-        """One standard mapping on a stream is never refused, as in the published measurement;
-        nothing says so of several, so they share the shards' reads as everybody does."""
+        """A stream's only standard mapping is never throttled, as in the published measurement.
+        There is no such evidence for several mappings, so they are throttled like other clients."""
         standard = [
             each
             for each in self._template.mappings
@@ -243,7 +243,8 @@ class LocalStack:
         return await asyncio.to_thread(destination, spec.on_failure, spec.uuid, self._aws.client)
 
     async def _play(self, schedule: ScheduleSpec) -> None:
-        """What fails is in the function's log: the next time comes anyway."""
+        """Invokes a function on its schedule. A failure is logged and does not stop the
+        schedule."""
         while True:
             await asyncio.sleep(schedule.every_s)
             with contextlib.suppress(InvocationRefused):
@@ -256,7 +257,7 @@ class LocalStack:
         done, _ = await asyncio.wait(parts, timeout=60.0, return_when=asyncio.FIRST_COMPLETED)
         reading.cancel()
         for part in done:
-            await part  # one that ends by itself has failed: this raises why
+            await part  # A task ends only if it fails, and this raises its error.
         if not done:
             raise LabError("the event source mappings did not start reading within a minute")
 
@@ -276,8 +277,8 @@ class LocalStack:
         }
 
     def _with_arns(self, config: FunctionConfig) -> FunctionConfig:
-        """With the ARNs that stream consumers got when they were registered: they carry the time
-        of that, which no template knows."""
+        """Replaces placeholder ARNs of stream consumers in the function's environment. A real ARN
+        contains the registration time, which a template cannot know."""
         environment = dict(config.environment)
         for consumer in self._template.consumers:
             stream_arn = self.arns[consumer.stream]

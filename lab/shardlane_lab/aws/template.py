@@ -1,5 +1,5 @@
-"""Reads an app's synthesized templates: what runs on this machine is what ``cdk deploy`` would
-send."""
+"""Reads an app's synthesized templates, so that the local stack runs what ``cdk deploy`` would
+deploy."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ T = TypeVar("T")
 class StreamSpec:
     name: str
     shard_count: int | None = 1
-    """``None`` is on demand."""
+    """``None`` for an on-demand stream."""
     retention_hours: int = 24
 
 
@@ -54,13 +54,13 @@ class MappingSpec:
 
     logical_id: str
     uuid: str
-    """What ``Ref`` of the mapping gives, and the dimension of its metrics."""
+    """The mapping's ``Ref`` value, which is also the dimension of its metrics."""
     function: str
     stream: str
     consumer: str | None
     config: MappingConfig
     on_failure: str | None
-    """The ARN of a queue, a topic or a bucket for what the mapping gives up."""
+    """The ARN of the queue, topic or bucket that receives discarded batches."""
     enabled: bool = True
 
     @property
@@ -70,7 +70,7 @@ class MappingSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResourceSpec:
-    """A resource of a service that runs behind moto: its name and resolved properties."""
+    """A resource that moto provides, with its name and resolved properties."""
 
     type: str
     name: str
@@ -136,7 +136,7 @@ _LAYER, _RULE = "AWS::Lambda::LayerVersion", "AWS::Events::Rule"
 _LOCAL_TYPES = (*BEHIND_MOTO, _STREAM, _CONSUMER, FUNCTION, MAPPING, _LAYER, _RULE, NESTED_STACK)
 _PASSIVE_PREFIXES = ("AWS::CDK::", "AWS::CloudWatch::", "AWS::IAM::", "AWS::KMS::")
 _PASSIVE_SUFFIXES = ("Policy", "::Permission", "::Alias", "::Version", "::EventInvokeConfig")
-"""A local run does not miss resources of these types."""
+"""Resources of these types have no effect on a local run, so their absence is not reported."""
 _DESTINATION_TYPES = {"sqs": "AWS::SQS::Queue", "sns": "AWS::SNS::Topic", "s3": "AWS::S3::Bucket"}
 _FUNCTION_PROPERTIES = (
     *("Code", "Environment", "Handler", "LoggingConfig", "MemorySize"),
@@ -407,7 +407,7 @@ def _inline_code(stack: Stack, source: str) -> Path:
 
 
 def source_of(arn: str) -> tuple[str, str | None]:
-    """Stream and consumer name of a mapping's source or of a consumer's stream."""
+    """Returns the stream name and the consumer name, if any, in a Kinesis ARN."""
     parts = arn.split(":", 5)
     if len(parts) < 6 or parts[2] != "kinesis" or not parts[5].startswith("stream/"):
         raise TemplateError(f"the source {arn!r} is not a Kinesis stream or stream consumer")

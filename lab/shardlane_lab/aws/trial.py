@@ -1,7 +1,6 @@
-"""A stream, a mapping and a handler in virtual time, to be driven step by step from plain code.
+"""A stream, a mapping and a handler in virtual time, which synchronous code drives step by step.
 
-Nothing happens between the calls: time stands still. ``run`` lets it pass, as fast as the
-handler's own code allows.
+Time stands still between calls. ``run`` advances it as fast as the handler's code allows.
 """
 
 from __future__ import annotations
@@ -72,7 +71,7 @@ class Invocation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrialSettings:
-    """Everything besides the handler and the mapping's parameters."""
+    """The settings of a trial, other than the handler and the mapping's parameters."""
 
     source: Literal["standard", "efo"] = "standard"
     shards: int = 1
@@ -82,24 +81,23 @@ class TrialSettings:
     """How long an invocation takes."""
     concurrency: int | None = None
     delays: Delays | None = None
-    """``None``: the service answers at once."""
+    """The service's delays. By default, it responds immediately."""
     timing: PollTiming | None = None
     faults: FaultPlan | None = None
-    """What goes wrong between the stream and the mapping."""
+    """The faults to inject into the mapping's calls to Kinesis."""
     destination_fails: bool = False
     redrives: bool = False
     """Whether a handler with a parking lot receives the schedule's redrive event every minute."""
     start_now: bool = True
-    """``False``: the mapping starts when the test says ``start``."""
+    """If ``False``, the mapping does not run until the test calls ``start``."""
     seed: int = 0
 
 
 def split_options(
     config: MappingConfig | None, options: Mapping[str, Any]
 ) -> tuple[MappingConfig, TrialSettings]:
-    """Sorts keyword arguments into the two values that they are fields of. Raises ``TypeError``
-    listing what is allowed for an option that neither has, and ``MappingError`` for a value outside
-    its range."""
+    """Divides keyword arguments between a ``MappingConfig`` and ``TrialSettings``. Raises
+    ``TypeError`` for an unknown option, and ``MappingError`` for a value that is out of range."""
     parameters, settings = (
         {each.name for each in fields(k)} for k in (MappingConfig, TrialSettings)
     )
@@ -152,13 +150,13 @@ class MappingTrial(TrialStream):
         self.metrics: list[Datum] = []
         self._news = asyncio.Event()
         self._handled: list[str] = []
-        """Sequence numbers."""
+        """The sequence numbers of the handled records."""
         self._waiting: list[str] = []
         """The sequence numbers that were parked after the last invocation."""
         self._has_lot = _refers_to_a_lot(handler)
         self._skipped_s = -LONGEST_SETTLE_S  # a shared processor has been idle since the last test
         self._texts: dict[str, str] = {}
-        """By sequence number, of every record that the handler was given."""
+        """The payload of every delivered record, by sequence number."""
         self._checkpoints = Checkpoints(on_save=self._news.set)
         self._function = InProcessFunction(
             handler=handler,
@@ -184,7 +182,7 @@ class MappingTrial(TrialStream):
         self._lots = contextlib.ExitStack()
         self._lots.enter_context(without_tables())
         self._others = set(_parked() if self.settings.redrives else ())
-        """Left by another trial of this test."""
+        """The records that another trial of this test left parked."""
         self._redriving = self.do(self._started(self._redrive()))
         if self.settings.start_now:
             self.start()
@@ -207,7 +205,7 @@ class MappingTrial(TrialStream):
 
     @property
     def consumer_arn(self) -> str | None:
-        """Of the registered stream consumer, with ``source="efo"``."""
+        """The ARN of the registered stream consumer, with ``source="efo"``."""
         return self._identity.consumer_arn
 
     # --- the mapping ------------------------------------------------------------------------
@@ -217,7 +215,7 @@ class MappingTrial(TrialStream):
         self.do(self._start())
 
     def stop(self) -> None:
-        """Stops the mapping in the middle of whatever it does; its checkpoints stay."""
+        """Stops the mapping immediately, even during an invocation. Its checkpoints are kept."""
         if self._mapping is not None and self._running is not None:
             self._mapping.stop()
             self.do(asyncio.wait((self._running,)))
@@ -225,11 +223,12 @@ class MappingTrial(TrialStream):
             running.result()
 
     def run(self, seconds: float) -> None:
-        """Lets time pass."""
+        """Advances virtual time."""
         self.do(self._or_failure(asyncio.sleep(seconds)))
 
     def run_until(self, condition: Callable[[], bool], within_s: float = 3600.0) -> None:
-        """Lets time pass until ``condition()``; raises ``TimeoutError`` if it does not come."""
+        """Advances time until ``condition()`` is true. Raises ``TimeoutError`` after
+        ``within_s``."""
         self.do(self._pass_until(condition, within_s))
 
     def settle(self, within_s: float = LONGEST_SETTLE_S) -> None:
@@ -266,7 +265,7 @@ class MappingTrial(TrialStream):
         """The values of one metric, in order."""
         return [datum.value for datum in self.metrics if datum.name == name]
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- internals --------------------------------------------------------------------------
 
     def _observe(self, datum: Datum) -> None:
         self.metrics.append(datum)
@@ -308,7 +307,7 @@ class MappingTrial(TrialStream):
         result = await self._call_function(event)
         made = Invocation(begun_s, event, result)
         self.invocations.append(made)
-        if result.error is not None:  # pytest shows it beside a test that failed because of it
+        if result.error is not None:  # pytest shows this log entry if the test fails.
             _log.error("the function failed: %s", dict(result.error))
         self._texts |= {each["kinesis"]["sequenceNumber"]: _text(each) for each in made.records}
         done = handled_count(result, made.sequence_numbers, self.config) or 0
@@ -365,7 +364,7 @@ class MappingTrial(TrialStream):
                 await self._or_failure(self._news.wait())
 
     async def _or_failure(self, waiting: Coroutine[Any, Any, Any]) -> None:
-        """Raises what the mapping died of, should it die meanwhile."""
+        """Awaits ``waiting``, but raises the mapping's error if the mapping fails first."""
         awaited = asyncio.ensure_future(waiting)
         running = [] if self._running is None else [self._running]
         try:
@@ -396,7 +395,8 @@ class MappingTrial(TrialStream):
 
 
 def _refers_to_a_lot(handler: Handler) -> bool:
-    """Whether the handler's code names a processor that parks. Otherwise its first batch tells."""
+    """Whether the handler's code refers to a processor with a parking lot. A lot that is not found
+    here is detected during the first batch."""
     function = inspect.unwrap(handler)
     if not inspect.isfunction(function):
         return False

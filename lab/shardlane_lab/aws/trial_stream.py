@@ -36,8 +36,8 @@ class TrialStream:
         return str(answer["SequenceNumber"])
 
     def put_all(self, records: Sequence[tuple[object, str]]) -> list[str]:
-        """Puts pairs of data and key at one moment (``PutRecords``), in order. Raises
-        ``RuntimeError`` if the stream's limits refuse one."""
+        """Puts ``(data, key)`` pairs in order with ``PutRecords``, without advancing time. Raises
+        ``RuntimeError`` if a record exceeds the stream's limits."""
         numbers: list[str] = []
         for start in range(0, len(records), MOST_AT_ONCE):
             entries = [
@@ -52,18 +52,18 @@ class TrialStream:
         return numbers
 
     def kinesis(self, operation: str, **request: Any) -> dict[str, Any]:
-        """Any operation on the trial's stream, e.g. ``kinesis("SplitShard", ShardToSplit=…)``.
+        """Calls any operation on the stream, such as ``kinesis("SplitShard", ShardToSplit=…)``.
         Raises ``ServiceError``."""
         return self.do(self.client.call(operation, {"StreamName": STREAM, **request}))
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine of the test's own in the trial's time, e.g. with ``client``."""
-        # Not the runner's own run(): it sets and resets signal handlers, a third of a trial's time.
+        """Runs a coroutine, such as a call of ``client``, in the trial's virtual time."""
+        # Runner.run() sets and resets signal handlers, which would take a third of a trial's time.
         return self._runner.get_loop().run_until_complete(work)
 
     @property
     def now_s(self) -> float:
-        """Since the start of the trial."""
+        """The seconds since the start of the trial."""
         return self._runner.get_loop().time()
 
 

@@ -1,8 +1,9 @@
-"""Tumbling windows: state carried from batch to batch of one shard.
+"""Tumbling windows, which carry state between the batches of one shard.
+
+A record belongs to the window in which it arrived, and a batch never spans two windows. Each window
+ends with a final invocation, which must succeed before processing continues.
 
 Source: "Implementing stateful Kinesis Data Streams processing in Lambda", Lambda Developer Guide.
-A record belongs to the window in which it arrived; a batch never spans two windows; the window's
-last invocation says so, and until it succeeds nothing goes on.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from shardlane_lab.aws.batches import Record
 
 MAX_STATE_BYTES = 1024 * 1024
 LATE_MS = 2000.0
-"""How long a window waits after its end for records that arrived in it but were not read yet: the
-poll interval and some."""
+"""How long a window stays open after its end for records that have not been read yet. This is the
+polling interval plus a margin."""
 
 
 class Window:
-    """Of one slice of a shard; ``start_ms`` is ``None`` while none is open. It outlives a restart
-    of the mapping."""
+    """The window of one slice of a shard, which survives a restart of the mapping. ``start_ms`` is
+    ``None`` while no window is open."""
 
     def __init__(self, length_s: int) -> None:
         self._length_ms = length_s * 1000.0
         self.start_ms: float | None = None
         self.state: Mapping[str, Any] = {}
-        """What the function last returned."""
+        """The state that the function last returned."""
 
     @property
     def state_too_large(self) -> bool:
@@ -38,8 +39,8 @@ class Window:
         return self._start_of(first) == self._start_of(other)
 
     def due_ms(self, upcoming: Record | None, now_ms: float) -> float:
-        """When the open window is over: now, if the next record lies in another one; at its end,
-        if there is no next record."""
+        """Returns when to close the open window: now if the next record belongs to another window,
+        or shortly after its end if there is no next record."""
         if self.start_ms is None:
             return float("inf")
         if upcoming is None:
@@ -57,7 +58,7 @@ class Window:
     def members(
         self, shard_id: str, source_arn: str, *, final: bool = False, early: bool = False
     ) -> dict[str, Any]:
-        """What the event has besides its records."""
+        """Returns the window's fields for an event."""
         assert self.start_ms is not None
         return {
             "window": {
