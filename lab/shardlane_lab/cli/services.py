@@ -8,13 +8,14 @@ import json
 import shlex
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
 from typing import TYPE_CHECKING, TypeVar
 
 from shardlane_cli.common.text import printable
 from shardlane_lab.cli.options import add_app, assembly_folder
-from shardlane_lab.errors import LabError
+from shardlane_lab.errors import FilterError, LabError
 from shardlane_lab.virtual_time import end_task
 
 if TYPE_CHECKING:
@@ -198,11 +199,28 @@ def execute_up(given: argparse.Namespace) -> int:
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
-    deployed = read_supported(assembly)
+    deployed = skip_invalid_filters(read_supported(assembly))
     report(deployed.functions, given.assembly, given.context or ())
     report_skipped(deployed, assembly)
     asyncio.run(_serve(deployed, _options_up(given), given))
     return 0
+
+
+def skip_invalid_filters(deployed: Template) -> Template:
+    """Skips each mapping whose filter would keep the whole local stack from starting."""
+    from shardlane_lab.aws.filters import Filters
+    from shardlane_lab.aws.intrinsics import MAPPING
+    from shardlane_lab.aws.template import Skipped
+
+    mappings, skipped = [], list(deployed.skipped)
+    for each in deployed.mappings:
+        try:
+            Filters(each.config.filters)
+            mappings.append(each)
+        except FilterError as error:
+            where = f"the mapping of {each.function} on {each.stream}"
+            skipped.append(Skipped(where=where, type=MAPPING, reason=str(error)))
+    return replace(deployed, mappings=tuple(mappings), skipped=tuple(skipped))
 
 
 def log_text(entry: str, prefix: str = "") -> str:

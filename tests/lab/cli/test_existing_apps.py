@@ -7,6 +7,7 @@ import pytest
 from shardlane_lab.aws.template import read_assembly, read_supported
 from shardlane_lab.cli.local_warnings import report, report_skipped
 from shardlane_lab.cli.main import main
+from shardlane_lab.cli.services import skip_invalid_filters
 from tests.lab.aws.synthesized_app import SynthesizedApp, function, mapping, nested_stack, ref
 from tests.support.binaries import write_files
 
@@ -90,6 +91,19 @@ def test_up_names_what_it_skips_and_the_lack_of_a_mapping(app, capsys):
     assert "do not run locally: AWS::ApiGateway::RestApi.\n" in text
     assert "assembly-Prod" in text
     assert "the app has no event source mapping" in text
+
+
+def test_up_skips_a_mapping_with_an_invalid_filter(app, capsys):
+    filters = {"Filters": [{"Pattern": '{"eventName": ["INSERT"]}'}]}
+    mappings = {
+        "Invalid": mapping(STREAM_ARN, ref("F"), FilterCriteria=filters),
+        "Sound": mapping(STREAM_ARN, ref("F")),
+    }
+    app.stack("S", {"F": function(), **mappings}, assets=("code",))
+    template = skip_invalid_filters(read_supported(app.folder))
+    report_skipped(template, app.folder)
+    assert [each.logical_id for each in template.mappings] == ["Sound"]
+    assert "skipped the mapping of handle-orders on orders: the filter" in capsys.readouterr().err
 
 
 def test_up_reports_a_disabled_mapping_and_creates_its_external_destination(app, capsys):
