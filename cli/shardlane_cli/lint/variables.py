@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from shardlane.environment import failure_policy
+from shardlane.environment import failure_policy, lot_of
 from shardlane.errors import SettingsError
 from shardlane.support.validation import env_flag
 from shardlane_cli.lint.template import parameter_text
@@ -33,6 +33,7 @@ def rejected_variable(variables: Mapping[str, Any]) -> str | None:
     placeholders = {name: "unknown" for name in _LOT if name in variables or is_partial}
     try:
         failure_policy(placeholders | known)
+        lot_of(placeholders | known)  # The processor reads the lot under every policy.
         env_flag(known, "LATENCY_METRIC")
     except SettingsError as error:
         return str(error)

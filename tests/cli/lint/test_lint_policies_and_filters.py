@@ -53,6 +53,10 @@ def test_limits_must_suit_the_policy(policy, retries, age_s, problem, lint):
         ("retry", {"PARKING_TABLE": "parked"}, "got 'retry'"),
         ("park", {"PARKING_TABLE": ""}, "PARKING_TABLE must be set"),
         ("park", {"PARKING_CONSUMER": "order billing"}, "got 'order billing'"),
+        ("park", {"MAX_PARKED_KEYS": 0}, "MAX_PARKED_KEYS must be"),
+        ("park", {"MAX_PARKED_KEYS": "10,000"}, "got '10,000'"),
+        ("park", {"MAX_PARKED_KEYS": 10_000}, None),
+        ("park", {"MAX_PARKED_KEYS": {"Ref": "Limit"}}, None),
         ("park", {"LATENCY_METRIC": "yes"}, "LATENCY_METRIC must be"),
         ("park", {"LATENCY_METRIC": True, "PARKING_CONSUMER": {"Ref": "Name"}}, None),
         ("retry", {}, None),
@@ -68,6 +72,15 @@ def test_a_value_that_the_function_rejects_gets_a_warning(policy, variables, pro
     assert status == 0
     assert problem is None or problem in remarks
     assert lint(resources, "--strict")[1] == (["M invalid-variable"] if problem else [])
+
+
+def test_the_lot_is_checked_under_every_policy(lint):
+    variables = {"PARKING_TABLE": "parked", "PARKING_CONSUMER": "billing", "MAX_PARKED_KEYS": "-1"}
+    resources = {
+        "F": resource("Lambda::Function", **environment("stop", **variables)),
+        "M": mapping(FunctionName={"Ref": "F"}, MaximumRecordAgeInSeconds=3600),
+    }
+    assert lint(resources, "--strict")[1] == ["M invalid-variable"]
 
 
 def test_a_sam_function_inherits_its_policy(lint):
