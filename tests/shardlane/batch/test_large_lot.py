@@ -9,6 +9,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure
+from shardlane.errors import StoreUnavailable
 from shardlane.handling import parking_limits
 from shardlane.parking.keys import Tries, key_hash
 from shardlane.parking.stores import MemoryParkingStore
@@ -174,6 +175,20 @@ def test_a_bad_release_never_waits_in_small_batches_and_replaced_environments(
     assert stream.parked > 2 * SMALL_LIMIT
 
 
+def test_records_that_a_bulk_call_rejects_among_successes_do_not_wait(small_limit):
+    class Partial(Stream):
+        def handle(self, records):
+            if len(records) < 100 and not self.parked:
+                self.fill(SMALL_LIMIT)
+            keys = enumerate(record.partition_key for record in records)
+            raise PartialFailure({at: ValueError("bad") for at, key in keys if "bad" in key})
+
+    entries = [entry(at, f"{'good' if at % 5 else 'bad'}-{at}") for at in range(100)]
+    stream = Partial()
+    assert stream.deliver(stream.environment(bulk_size=100), entries) is None
+    assert stream.parked == SMALL_LIMIT + 20
+
+
 # --- the mapping's retries ------------------------------------------------------------------------
 
 
@@ -193,7 +208,7 @@ def environments(stream, number, **settings):
         (3, 0, 3, {"bulk_size": 100}),
     ],
 )
-def test_a_blocked_shard_advances_in_the_sixteenth_delivery(
+def test_a_blocked_shard_advances_within_sixteen_deliveries(
     small_limit, number, delay_s, timeout_s, settings
 ):
     stream = Stream().fill(SMALL_LIMIT)
@@ -206,6 +221,53 @@ def test_a_blocked_shard_advances_in_the_sixteenth_delivery(
     assert first != 0
     if "workers" not in settings:  # Threads can finish a few records before the run is long.
         assert (first, stream.parked) == (1, SMALL_LIMIT + 1)
+
+
+def test_one_process_waits_for_a_minute(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    assert stream.deliveries(environments(stream, 1), run_of(11), delay_s=16)[0] == 5
+
+
+def test_the_wait_ends_although_the_size_of_the_lot_cannot_be_read(small_limit):
+    def throttle_counts(name):
+        if name == "count_keys":
+            raise StoreUnavailable("throttled")
+
+    memory = MemoryParkingStore()
+    stream = Stream(hooked(memory, throttle_counts)).fill(SMALL_LIMIT)
+    counts = stream.deliveries(environments(stream, None), run_of(11), 0, timeout_s=3)
+    assert counts[0] == 16
+    assert memory.count_keys("orders") == SMALL_LIMIT + 11
+
+
+def test_an_aggregate_that_needs_many_deliveries_does_not_wait_as_well(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    function = stream.environment()
+    assert stream.deliver(function, run_of(11, "other")) == 0
+    stream.call_s, data = 0.7, packed([(f"bad-{part}", b"{}") for part in range(40)])
+    stream.deliver(function, [entry(100, "outer", data)], timeout_s=3)
+    stream.deliver(function, [entry(100, "outer", data)], timeout_s=3)
+    assert stream.parked > SMALL_LIMIT
+
+
+@pytest.mark.parametrize("has_entrypoint", [True, False])
+def test_groups_of_a_function_that_raises_share_one_wait(small_limit, has_entrypoint):
+    stream = Stream().fill(SMALL_LIMIT)
+    processor, entries = stream.processor(), run_of(48)
+
+    def function(event, context):
+        for group in (3, 2, 1, 0):
+            part = {"Records": event["Records"][group::4]}
+            response = process_partial_response(part, stream.handle, processor, context)
+            if response["batchItemFailures"]:
+                raise RuntimeError("deliver the whole batch again")
+
+    for _ in range(24):
+        context = Context()
+        with suppress(RuntimeError), processor._runner.invocation(context):
+            wrapped = processor.entrypoint(function) if has_entrypoint else function
+            wrapped({"Records": entries}, context)
+    assert stream.parked == SMALL_LIMIT + len(entries)
 
 
 @pytest.mark.parametrize("call_s", [0.2, 0.7, 1.2])
@@ -260,7 +322,8 @@ def test_a_repeated_batch_advances_while_a_worker_parks_its_first_record_again(s
 
     stream = Stream(hooked(MemoryParkingStore(), before_request))
     function, entries = stream.environment(attempts=1, workers=2), run_of(SMALL_LIMIT + 1)
-    stream.deliver(function, entries[:-1])
+    for position in range(SMALL_LIMIT):
+        stream.deliver(function, [entries[position]])
     for _ in range(24):
         is_judged.clear()
         first = stream.deliver(function, entries[-2:])
@@ -283,18 +346,32 @@ def test_a_batch_sees_the_keys_that_other_invocations_park_meanwhile():
     assert stream.parked == 50
 
 
-def test_threads_of_one_invocation_do_not_exceed_max_parked_keys():
-    has_failed = threading.Barrier(8)
-
-    class Together(Stream):
+def test_a_share_of_a_large_limit_ends_before_others_can_fill_the_lot():
+    class Slow(Stream):
         def handle(self, given):
-            has_failed.wait(60)
+            if given.partition_key == "bad-1":
+                self.clock.now_s -= 0.8  # Filling the lot then takes a fifth of a second.
+                self.fill(899)
             super().handle(given)
 
-    def yield_to_other_threads(name):
-        threading.Event().wait(0.001)
+    stream = Slow()
+    assert stream.deliver(stream.environment(limit=900, attempts=1), run_of(5)) == 1
+    assert stream.parked == 900
 
-    stream = Together(hooked(MemoryParkingStore(), yield_to_other_threads))
+
+def test_threads_park_at_the_same_time_without_exceeding_max_parked_keys():
+    counting, writing = threading.Barrier(8), threading.Barrier(3)
+    counts = count()
+
+    def before_request(name):
+        if name == "park_first":
+            writing.wait(60)
+
+    def after_request(name):
+        if name == "count_keys" and next(counts) < 8:
+            counting.wait(60)
+
+    stream = Stream(hooked(MemoryParkingStore(), before_request, after_request))
     assert stream.deliver(stream.environment(limit=3, attempts=1, workers=8), run_of(8)) is not None
     assert stream.parked == 3
 

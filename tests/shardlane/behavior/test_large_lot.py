@@ -22,7 +22,7 @@ async def new_keys(consumer, error, seconds, **policy):
 
 async def test_records_wait_in_the_stream_and_are_handled_after_the_fix(consumer, caplog):
     consumer.put_each(range(COUNT))
-    assert LARGE < await new_keys(consumer, ValueError, 400) <= LARGE + 5
+    assert LARGE + 2 <= await new_keys(consumer, ValueError, 200) <= LARGE + 3
     assert "max_new_keys" in caplog.text
     assert caplog.text.count("every record fails with ValueError") == 1
     assert "is_outage" in caplog.text
@@ -44,7 +44,7 @@ async def test_max_new_keys_sets_the_pace(consumer):
 
 async def test_an_aggregate_waits_only_once(consumer):
     consumer.put_aggregate(range(COUNT))
-    assert await new_keys(consumer, ValueError, 400) == COUNT
+    assert await new_keys(consumer, ValueError, 100) == COUNT
 
 
 async def test_max_parked_keys_holds_however_long_a_record_waits(consumer):

@@ -69,6 +69,8 @@ class Invocation:
         """The lowest sequence number left for lack of time. Later batches end before it too."""
         self.lowest_number: float = math.inf
         """The lowest sequence number with which a batch from the stream has begun."""
+        self.first_number = ""
+        """The sequence number with which the first batch from the stream has begun."""
         self.handlers: dict[Hashable, HandlerState] = {}
         self.is_in_handlers = False
         self._token: Token[Invocation] | None = None
@@ -113,6 +115,11 @@ class Invocation:
             self._is_late = True
             if self._on_late is not None and not self.is_in_handlers:
                 self._on_late()
+
+    def note_batch(self, first_number: str) -> None:
+        """Note the sequence number with which a batch from the stream begins."""
+        self.first_number = self.first_number or first_number
+        self.lowest_number = min(self.lowest_number, int(first_number))
 
     def begins_with(self, sequence_number: str, event: object) -> bool:
         """Return whether a batch has the lowest record of the first event so far. ``event`` tells

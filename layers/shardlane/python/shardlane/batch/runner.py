@@ -122,7 +122,7 @@ class Runner:
         if not records.keys:
             return Batch(records, settlement, budget)
         invocation = budget.invocation
-        invocation.lowest_number = min(invocation.lowest_number, int(records.sequence_numbers[0]))
+        invocation.note_batch(records.sequence_numbers[0])
         keys = order_keys.assign_keys(records, settlement, self.key, self.model)
         blocked_keys = budget.shared.blocked_keys(records)
         if keys.lookup_error is not None:

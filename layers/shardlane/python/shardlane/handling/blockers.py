@@ -7,56 +7,68 @@ nor the same process. The refused deliveries are therefore counted in the parkin
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardlane.errors import BadRecord
+from shardlane.handling.credit import Credit
 from shardlane.record import Record
 
 if TYPE_CHECKING:
     from shardlane.parking.lot import OpenLot
 
-MAX_DELIVERIES = 16
-"""The first Kinesis record is parked in this delivery. Bisecting 100 records takes seven."""
-MAX_REPEATED_DELIVERIES = 24
-"""The same for the rest of a batch that returns although its first record is settled."""
-DELIVERY_S = 5.0
-"""The worker has no deliveries, so it counts a refusal at most this often."""
+
+class Wait(NamedTuple):
+    """A wait ends when either of these is reached."""
+
+    deliveries: int
+    """Counted across processes."""
+    seconds: float
+    """Measured in one process. The worker has no deliveries, so only this applies to it."""
+
+
+FIRST_WAIT = Wait(16, 60.0)
+"""For the first Kinesis record. Bisecting 100 records already takes seven deliveries."""
+REPEATED_WAIT = Wait(24, math.inf)
+"""For the rest of a batch that returns although its first record is settled."""
 
 
 class Blocker(NamedTuple):
     """Describes a record without which its shard cannot advance."""
 
     start: str
-    """The sequence number at which the shard is blocked."""
+    """The sequence number that identifies every delivery until the shard advances."""
     is_first: bool = True
-    """Whether the record is, or is a part of, the Kinesis record with that number."""
-
-
-class _Count(NamedTuple):
-    start: str
-    deliveries: int
-    time_s: float
+    """Whether the record is, or is a part of, the delivery's first Kinesis record."""
+    has_time: bool = True
+    """Whether the timeout and the mapping's retries leave room to wait for a large lot."""
 
 
 class Blockers:
-    """The counts that one batch or subscription has made. If threads race, a wait ends sooner."""
+    """The waits that one batch or subscription has seen. If threads race, a wait ends sooner."""
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        self._now_s = now_s
-        self._by_shard: dict[str, _Count] = {}
+    def __init__(self, credit: Credit) -> None:
+        self._credit = credit
+        self._counts: dict[str, tuple[str, int]] = {}
+        """Where each shard was last blocked, and for how many deliveries."""
 
-    def has_waited(self, record: Record, blocker: Blocker, lot: OpenLot) -> bool:
-        """Count a refusal of this record, and return whether it must be parked after all."""
-        limit = MAX_DELIVERIES if blocker.is_first else MAX_REPEATED_DELIVERIES
+    def count_refusal(self, record: Record, blocker: Blocker, lot: OpenLot) -> None:
+        """Count this delivery, unless that was done already. This may block on the table."""
         shard = _shard_of(record)
-        count = self._by_shard.get(shard)
-        if count is None or count.start != blocker.start:
-            count = _Count(blocker.start, 0, -math.inf)
-        if count.deliveries < limit and self._now_s() >= count.time_s + DELIVERY_S:
-            deliveries = lot.count_refusal(shard, blocker.start)
-            count = self._by_shard[shard] = _Count(blocker.start, deliveries, self._now_s())
-        return count.deliveries >= limit
+        self._credit.note_blocked((shard, blocker.start))
+        if not (self._deliveries(shard, blocker) or self.has_waited(record, blocker)):
+            self._counts[shard] = blocker.start, lot.count_refusal(shard, blocker.start)
+
+    def has_waited(self, record: Record, blocker: Blocker) -> bool:
+        """Return whether the record must be parked in spite of the default limits."""
+        shard, wait = _shard_of(record), FIRST_WAIT if blocker.is_first else REPEATED_WAIT
+        return (
+            self._deliveries(shard, blocker) >= wait.deliveries
+            or self._credit.blocked_s((shard, blocker.start)) >= wait.seconds
+        )
+
+    def _deliveries(self, shard: str, blocker: Blocker) -> int:
+        start, deliveries = self._counts.get(shard, ("", 0))
+        return deliveries if start == blocker.start else 0
 
 
 def _shard_of(record: Record) -> str:

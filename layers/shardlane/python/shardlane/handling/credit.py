@@ -13,6 +13,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
+from typing import Any
 
 SUCCESS = 100
 """What one handled record earns, and what one failure costs if it looks like an outage."""
@@ -44,6 +45,7 @@ class Credit:
         self._next_grant_s: float | None = None
         self._retrying: OrderedDict[Hashable, None] = OrderedDict()
         self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
+        self._blocked_since_s: OrderedDict[Hashable, float] = OrderedDict()
 
     def handled(self, count: int) -> None:
         """Add the credit for records that were handled since the last call."""
@@ -59,7 +61,7 @@ class Credit:
                 _remember(self._prepaid, self._retrying.popitem()[0])
 
     def failed(self, record_id: Hashable) -> None:
-        """Note a failure that a broken handler could have caused."""
+        """Note a record's first failure, if a broken handler could have caused it."""
         with self._lock:
             if len(self._failing) <= MAX_SHORT_RUN:
                 self._failing.add(record_id)
@@ -68,6 +70,18 @@ class Credit:
     def is_in_long_run(self) -> bool:
         """Whether more than ``MAX_SHORT_RUN`` records have failed that way since a success."""
         return len(self._failing) > MAX_SHORT_RUN
+
+    def note_blocked(self, place: Hashable) -> None:
+        """Note that a limit on parking blocks a shard at this place."""
+        with self._lock:
+            if place not in self._blocked_since_s:
+                _remember(self._blocked_since_s, place, self.now_s())
+
+    def blocked_s(self, place: Hashable) -> float:
+        """Return the time since this process first noted that."""
+        with self._lock:
+            since_s = self._blocked_since_s.get(place)
+        return 0.0 if since_s is None else self.now_s() - since_s
 
     def retrying(self, record_id: Hashable) -> None:
         """Note the first outage-like failure of a record that will be attempted again.
@@ -83,6 +97,10 @@ class Credit:
         """Let the record be settled free of charge, because it was admitted in another way."""
         with self._lock:
             _remember(self._prepaid, record_id)
+
+    def is_prepaid(self, record_id: Hashable) -> bool:
+        with self._lock:
+            return record_id in self._prepaid
 
     def accepted_in_part(self, rejected_ids: Iterable[Hashable], accepted: int) -> None:
         """Let each record that a bulk call accepted pay for one that it rejected. The balance
@@ -130,7 +148,7 @@ class Credit:
             return True
 
 
-def _remember(records: OrderedDict[Hashable, None], record_id: Hashable) -> None:
-    records[record_id] = None
+def _remember(records: OrderedDict[Any, Any], record_id: Hashable, value: object = None) -> None:
+    records[record_id] = value
     if len(records) > MAX_TRACKED_RECORDS:
         records.popitem(last=False)

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import math
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from shardlane.errors import BadRecord, HandlerTimeout, ProcessCrashed
+from shardlane.errors import BadRecord, HandlerTimeout, ProcessCrashed, StoreUnavailable
 from shardlane.handling.blockers import Blocker, Blockers
 from shardlane.handling.credit import Credit
 from shardlane.handling.room import Room
@@ -40,6 +42,7 @@ IS_OUTAGE_ADVICE = (
     "dependency is overloaded or unavailable, classify it with the failure policy's is_outage."
 )
 _TOO_MANY_FAIL = "too many keys are failing"
+_UNKNOWN_SIZE = f"{_TOO_MANY_FAIL}, and the parking table did not report the size of the lot"
 _LARGE_LOT = (
     f"{_TOO_MANY_FAIL} and {LARGE_LOT_KEYS:,} are parked, so records wait in the stream for up to "
     "two hours (max_new_keys sets another pace)"
@@ -73,53 +76,80 @@ class ParkingLimits:
         self._new_keys: set[str] = set()
         self._below_max = Room(credit.now_s)
         self._below_large = Room(credit.now_s)
-        self._blockers = Blockers(credit.now_s)
+        self._blockers = Blockers(credit)
         self._successes = credit.successes
         self._error_classes: set[type] = set()
         """The errors since the last success."""
         self.unrecognized_class = ""
         """The one exception class for which parking has slowed down, if it may be an outage."""
 
-    def objection(self, candidate: Candidate, lot: OpenLot) -> str:
-        """Return why the record must stay in the stream. If the result is empty, it is counted.
+    @contextmanager
+    def objection(self, candidate: Candidate, lot: OpenLot) -> Iterator[str]:
+        """Yield why the record must stay in the stream. If that is empty, the block must park it.
 
         This may block on the table.
         """
-        max_parked, max_new = self._max_parked, self._max_new
         self._note_error(candidate.error)
-        if max_parked and self._below_max.is_full(lambda: max_parked - lot.count_keys(max_parked)):
-            return f"max_parked_keys={max_parked} is reached"
+        reserved: list[Room] = []
+        is_admitted = False
+        try:
+            cause = self._explicit_objection(candidate, lot, reserved)
+            cause = cause or self._bounded_objection(candidate, lot, reserved)
+            is_admitted = not cause
+            yield cause
+        finally:
+            for room in reserved:
+                room.release(is_used=is_admitted)
+
+    def _explicit_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
+        max_parked, max_new = self._max_parked, self._max_new
+        if max_parked is not None:
+            if not self._below_max.reserve(lambda: max_parked - lot.count_keys(max_parked)):
+                return f"max_parked_keys={max_parked} is reached"
+            reserved.append(self._below_max)
         if max_new is not None and not self._admits_new_key(candidate.record.order_key, max_new):
             return f"max_new_keys={max_new} is reached"
-        cause = self._default_objection(candidate, lot)
-        if cause and not self._has_waited(candidate, lot):
-            return self._slow_down(candidate, cause)
-        self._below_max.take()
-        self._below_large.take()
         return ""
 
-    def _default_objection(self, candidate: Candidate, lot: OpenLot) -> str:
+    def _bounded_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
+        """Apply the default limits, unless they have blocked the shard for long enough."""
+        record, blockers = candidate.record, self._blockers
+        blocker = None if candidate.is_outage else candidate.blocker
+        if blocker and blockers.has_waited(record, blocker):
+            return ""
+        try:
+            cause = self._default_objection(candidate, lot, reserved)
+        except StoreUnavailable:
+            cause = _UNKNOWN_SIZE
+        if cause and blocker:
+            blockers.count_refusal(record, blocker, lot)
+            if blockers.has_waited(record, blocker):
+                return ""
+        return cause and self._slow_down(candidate, cause)
+
+    def _default_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
         if self._max_new is not None and not candidate.is_outage:
             return ""  # The explicit limit alone sets the pace for bad records.
-        if self._is_lot_large(candidate, lot):
-            return _LARGE_LOT
+        if (since_ms := self._counts_since_ms(candidate, lot)) is not None:
+            room = self._below_large
+            if not room.reserve(partial(_room_below_large, lot, since_ms)):
+                return _LARGE_LOT
+            reserved.append(room)
         id_, is_outage = record_id(candidate.record), candidate.is_outage
         return "" if self._credit.spend(id_, outage=is_outage, reversible=True) else _TOO_MANY_FAIL
 
-    def _is_lot_large(self, candidate: Candidate, lot: OpenLot) -> bool:
-        credit = self._credit
-        if not (credit.is_in_long_run and is_unexplained(candidate.error, candidate.is_outage)):
-            return False
+    def _counts_since_ms(self, candidate: Candidate, lot: OpenLot) -> float | None:
+        """Return the time from which parked keys count as a large lot, or None if none do."""
+        credit, (record, error, is_outage, blocker) = self._credit, candidate
+        if not (credit.is_in_long_run and is_unexplained(error, is_outage)):
+            return None
+        if credit.is_prepaid(record_id(record)) or (blocker and not blocker.has_time):
+            return None
         now_ms = lot.clock.wall_ms()
-        if (age_ms := _age_ms(candidate.record, now_ms)) >= MAX_BLOCKED_AGE_MS:
-            return False
-        span_ms = min(1000 * (credit.now_s() - credit.succeeded_s), max(0.0, age_ms) + RECENT_MS)
-        return self._below_large.is_full(partial(_room_below_large, lot, now_ms - span_ms))
-
-    def _has_waited(self, candidate: Candidate, lot: OpenLot) -> bool:
-        if candidate.blocker is None or candidate.is_outage:
-            return False
-        return self._blockers.has_waited(candidate.record, candidate.blocker, lot)
+        if (age_ms := _age_ms(record, now_ms)) >= MAX_BLOCKED_AGE_MS:
+            return None
+        since_success_ms = 1000 * (credit.now_s() - credit.succeeded_s)
+        return now_ms - min(since_success_ms, max(0.0, age_ms) + RECENT_MS)
 
     def _admits_new_key(self, key: str, limit: int) -> bool:
         with self._lock:
@@ -149,6 +179,8 @@ class ParkingLimits:
 
 def _room_below_large(lot: OpenLot, since_ms: float) -> float:
     """Return how many more keys may be parked. A sample is cheap, but only a count can refuse."""
+    if lot.until_s is not None:  # The other half of the time is for counting the refusal.
+        lot = lot.until((lot.clock.monotonic_s() + lot.until_s) / 2)
     recent = lot.first_page(SAMPLE_KEYS).estimate_since(since_ms)
     room = MIN_RECENT_SHARE * LARGE_LOT_KEYS - recent
     return room if room > 0 else LARGE_LOT_KEYS - lot.count_keys(LARGE_LOT_KEYS)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol
 
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
@@ -76,11 +76,6 @@ class Settlement:
         self._drops = drops or DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
         self._limits = ParkingLimits(policies, credit, window_s)
-        is_capped = policies.lot is not None and policies.lot.max_parked_keys is not None
-        self._admission: AbstractContextManager[object] = (
-            threading.Lock() if is_capped else nullcontext()
-        )
-        """Makes each count for ``max_parked_keys`` include the keys that other threads admitted."""
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
         self.has_replays = False
@@ -144,8 +139,8 @@ class Settlement:
         # A stale count must never lose a record, so it is parked even under a policy that drops.
         error = ProcessCrashed()
         verdict = Verdict(Action.PARK, self.policies.reason(error))
-        with self._admission:
-            verdict = self._within_limits(record, error, verdict, Blocker(record.sequence_number))
+        blocker = Blocker(record.sequence_number)
+        with self._within_limits(record, error, verdict, blocker) as verdict:
             if verdict.action is Action.PARK:
                 verdict = self._park(record, verdict, crashes, "", hold_ms, holder)
         # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
@@ -188,7 +183,7 @@ class Settlement:
         A record that cannot get its named hold is deferred to the next delivery.
         """
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
-        if is_unexplained(error, verdict.outage):
+        if attempts == 1 and is_unexplained(error, verdict.outage):
             self.credit.failed(record_id(record))
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
@@ -199,8 +194,7 @@ class Settlement:
                 return _kept(verdict, f"Not dropped: {cause}")._replace(needs_successes=True)
         if verdict.action is not Action.PARK:
             return verdict
-        with self._admission:
-            verdict = self._within_limits(record, error, verdict, blocker)
+        with self._within_limits(record, error, verdict, blocker) as verdict:
             if verdict.action is not Action.PARK:
                 return verdict
             traceback = self.policies.traceback(error, first_error)
@@ -227,14 +221,15 @@ class Settlement:
         """The one exception class for which parking has slowed down, if it may be an outage."""
         return self._limits.unrecognized_class
 
+    @contextmanager
     def _within_limits(
         self, record: Record, error: Exception, verdict: Verdict, blocker: Blocker | None
-    ) -> Verdict:
-        """Return the verdict to park, or ``STOP`` if a limit forbids it."""
+    ) -> Iterator[Verdict]:
+        """Yield the verdict to park, or ``STOP`` if a limit forbids it."""
         assert self.lot is not None  # A policy that parks has a lot.
         candidate = Candidate(record, error, verdict.outage, blocker)
-        cause = self._limits.objection(candidate, self.lot)
-        return _kept(verdict, f"Not parked: {cause}") if cause else verdict
+        with self._limits.objection(candidate, self.lot) as cause:
+            yield _kept(verdict, f"Not parked: {cause}") if cause else verdict
 
     def _park(
         self,

@@ -50,6 +50,11 @@ class SourceEvent:
         """Whether the event is a Kinesis batch, so that the response acknowledges records."""
         return bool(self._entries)
 
+    @property
+    def first_number(self) -> str:
+        """The sequence number at which the delivery begins, if there is one."""
+        return str(self._kinesis[0].get("sequenceNumber", "")) if self._kinesis else ""
+
     def has_any(self, entries: Iterable[Any]) -> bool:
         """Whether one of the entries has a sequence number of this event."""
         try:

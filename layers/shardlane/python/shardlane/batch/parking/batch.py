@@ -28,6 +28,12 @@ MAX_RECOVERY_TIMEOUTS = 10
 """A hang or bisecting can take this many deliveries before one reaches that record again."""
 DEFAULT_HOLD_MS = 60_000.0
 """How long the function is assumed to keep running when there is no Lambda context."""
+PARKING_S = 0.02
+"""The assumed time to park one key."""
+MIN_LIMIT_S = 0.5
+"""With less time left, reading the size of the lot could use up the time to park a record."""
+MAX_AGGREGATE_TIMEOUTS = 4
+"""An aggregate whose first attempts take longer needs the mapping's retries for its own parts."""
 
 
 def watch_for_crashes(
@@ -150,14 +156,23 @@ class BatchParking:
         rest of the event shares one more wait.
         """
         batch, records, budget = self.batch, self.batch.records, self.batch.budget
-        start = budget.invocation.lowest_number
-        if int(records.sequence_numbers[0]) == start:
+        invocation = budget.invocation
+        start = (batch.source and batch.source.first_number) or invocation.first_number
+        if int(records.sequence_numbers[0]) == invocation.lowest_number:
             if position < records.first_end:
-                return Blocker(str(start))
+                return Blocker(start, has_time=self._has_time_to_wait())
             # Another worker may still be parking the first record behind its key.
             if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
                 return None
-        return None if budget.shared.unsettled else Blocker(str(start), is_first=False)
+        if budget.shared.unsettled:
+            return None
+        return Blocker(start, is_first=False, has_time=self._has_time_to_wait())
+
+    def _has_time_to_wait(self) -> bool:
+        batch, budget = self.batch, self.batch.budget
+        aggregate_s = batch.records.first_end * (budget.longest_call_s + PARKING_S)
+        is_slow = aggregate_s > MAX_AGGREGATE_TIMEOUTS * budget.invocation.timeout_s
+        return not is_slow and budget.fits(batch.clock.monotonic_s() + MIN_LIMIT_S)
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
