@@ -587,3 +587,15 @@ def test_a_small_reservation_overtakes_one_that_waits_for_handlers():
     channel.offer(reading("A"), [raw(n, data=b"x" * 50) for n in range(2)])
     assert not channel.has_room(reading("B"), 80)
     assert channel.has_room(reading("C"), 30)
+
+
+def test_the_displaced_records_of_a_draining_shard_do_not_wait_for_the_turns_of_other_shards():
+    channel, draining = Timed(lanes=2, channel_records=8), reading("draining")
+    channel.offer(draining, [*(raw(n, "alice") for n in range(7)), raw(7, "bob")])
+    running = channel.all_started()
+    for name in range(30):
+        channel.offer(reading(str(name)), [raw(100 + n, "carol") for n in range(10)])
+    assert draining.displaced
+    channel.halt(draining)
+    channel.settle(*running)
+    assert channel.worked_off().index(6) < 60

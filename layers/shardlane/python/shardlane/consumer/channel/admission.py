@@ -38,7 +38,8 @@ class Admission:
     on_shard_blocked: Callable[[], None]
     """Called when a shard pauses or reaches its limit of unsettled records."""
     turns: deque[ShardProgress] = field(default_factory=deque)
-    """Shards with a backlog or with displaced records. The one that has waited longest is first."""
+    """Shards with a backlog or with displaced records. Draining shards are first, followed by the
+    one that has waited longest."""
     slots: int = field(init=False)
     """``channel_records`` as a finite number, which can be divided into shares."""
 
@@ -87,7 +88,7 @@ class Admission:
                 passed_over = 0  # The shares of the other shards have grown.
                 if shard.ended:
                     shard.wake()
-            elif lanes.waiting > before:
+            elif lanes.waiting > before and not shard.halted:
                 del turns[passed_over]
                 turns.append(shard)
             else:
@@ -99,8 +100,10 @@ class Admission:
         Its next owner reads the dropped records again.
         """
         kept = deque(each for each in shard.displaced if each in keep)
-        if (shard.backlog or shard.displaced) and not kept:
+        if shard.backlog or shard.displaced:
             self.turns.remove(shard)
+        if kept:
+            self.turns.appendleft(shard)  # A drain cannot wait for the turns of many other shards.
         dropped = [each for each in shard.displaced if each not in keep]
         for each in dropped:
             each.state = "abandoned"
