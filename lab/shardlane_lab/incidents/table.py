@@ -121,7 +121,7 @@ def _items_written(method: str, args: tuple[Any, ...]) -> int:
 
 
 def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
-    """The texts of notes, attempt counts and the state of the sweep are not counted."""
+    """The texts of notes and the state of the sweep are not counted."""
     factor, units = 1, {}
     match method:
         case "park_first":
@@ -134,6 +134,8 @@ def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
             units = {args[0].key_hash: _kilobytes(args)}
         case "acquire" | "extend" | "release" | "lift" | "reschedule":
             units = {_KEYS: 1}
+        case "count_attempt" | "clear_attempts":
+            units = {f"attempts {args[1]}": 1}
         case "write_note" | "delete_note":
             factor, units = TRANSACTION_FACTOR, {_KEYS: 1}
         case "put_hint" | "delete_hint":
