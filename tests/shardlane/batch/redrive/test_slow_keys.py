@@ -108,3 +108,14 @@ def test_batches_redrive_due_keys_again_once_the_schedule_has_retried_the_slow_k
     del fleet.failing_s["brief"]
     assert fleet.send([slow, "brief"]) == 0
     assert fleet.written["brief"] == [0, 1]
+
+
+def test_batches_redrive_due_keys_again_although_one_key_keeps_hanging():
+    fleet, (hanging,) = with_parked_keys(1, environments=10)
+    fleet.failing_s[hanging] = TIMEOUT_S
+    assert sum(fleet.send([hanging]) for _ in range(26)) == TIMEOUT_S
+    fleet.failing_s["brief"] = 0
+    fleet.send(["brief"])
+    del fleet.failing_s["brief"]
+    assert fleet.send([hanging, "brief"]) == 0
+    assert fleet.written["brief"] == [0, 1]

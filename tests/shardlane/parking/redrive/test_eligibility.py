@@ -94,7 +94,7 @@ def test_whether_a_batch_redrives_a_key(key, if_due, otherwise):
 def held(seconds_ago, holder="a1", **fields):
     """Return a key that a function with a timeout of 30 seconds has acquired."""
     until_ms = NOW + 30_000 + SKEW_MS - 1000 * seconds_ago
-    return failed(0, holder=holder, hold_until_ms=until_ms, **fields)
+    return failed(0, holder=holder, hold_until_ms=until_ms, **{"tries": ONCE} | fields)
 
 
 SLOW = failed(0, tries=Tries.after_delaying_batch(NOW - 5 * MINUTE_MS))
@@ -107,6 +107,8 @@ WARNINGS = {
     "redrive is running": (held(10), False),
     "redrive has timed out": (held(30), True),
     "hold has expired": (held(600), True),
+    "second redrive has timed out": (held(30, tries=ONCE._replace(times=2)), True),
+    "keeps hanging": (held(30, tries=ONCE._replace(times=3)), False),
     "parked because it crashed": (held(30, reason=CRASHED), False),
     "held by a batch": (held(30, holder="batch#1"), False),
 }

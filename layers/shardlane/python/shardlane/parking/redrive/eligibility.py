@@ -82,11 +82,13 @@ def may_drain(key: ParkedKey, now_ms: float, *, if_due: bool) -> bool:
 def warns_of_delay(key: ParkedKey, now_ms: float, timeout_ms: float) -> bool:
     """Return whether this key shows that redriving other due keys may delay a batch.
 
-    A key that was parked because it hung or crashed says nothing about the others.
+    A key that was parked because it hung or crashed says nothing about the others. Nor does one
+    that keeps hanging, because the schedule has tried the other due keys before it.
     """
     if key.holder is None:
         return key.tries.has_delayed_batch
-    return was_abandoned(key, now_ms, timeout_ms) and not is_crash_or_hang(key.reason)
+    is_new_hang = key.tries.times <= MAX_BATCH_TRIES and not is_crash_or_hang(key.reason)
+    return is_new_hang and was_abandoned(key, now_ms, timeout_ms)
 
 
 def was_abandoned(key: ParkedKey, now_ms: float, timeout_ms: float) -> bool:
