@@ -23,8 +23,9 @@ ITEM_CPU_S = 0.00005
 """The same for each item of a request that reads or writes several."""
 TRANSACTION_FACTOR = 2
 
-_RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 180, 100
+_RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 126, 100
 """The approximate sizes of the items without their variable attributes."""
+_SCHEDULE_BYTES, _HOLD_BYTES = 45, 55
 _KEYS = "keys"
 _READS = frozenset(("keys", "key", "find_keys", "count_keys", "parked", "occupant", "hints"))
 _WITHOUT_REQUEST = ("fitted", "payload")  # Small payloads are part of the record's item.
@@ -79,7 +80,11 @@ class SimulatedTable:
         if method == "find_keys":  # BatchGetItem returns the keys for which it has capacity.
             args = (args[0], args[1][:available])
         result = getattr(self.store, method)(*args, **kwargs)
-        self._reads.charge({partition: _read_units(method, args, result)})
+        if method == "count_keys":  # The first key stands for all that were counted.
+            units = _blocks(result * sum(map(_key_bytes, self.store.keys(args[0], 1))))
+        else:
+            units = _read_units(method, args, result)
+        self._reads.charge({partition: units})
         return result
 
     def _admit(self, available: int) -> None:
@@ -161,14 +166,16 @@ def _read_units(method: str, args: tuple[Any, ...], result: Any) -> int:
             return len(result)
         case "keys":
             size_bytes = sum(map(_key_bytes, result))
-        case "count_keys":
-            size_bytes = result * _KEY_BYTES
         case "parked":
             size_bytes = sum(map(_record_bytes, result))
         case "occupant":
             size_bytes = _record_bytes(args[0])
         case "hints":
             size_bytes = len(result) * _HINT_BYTES
+    return _blocks(size_bytes)
+
+
+def _blocks(size_bytes: int) -> int:
     return max(1, ceil(size_bytes / 4_096))
 
 
@@ -184,4 +191,5 @@ def _record_bytes(record: Parked) -> int:
 def _key_bytes(key: ParkedKey | Marker) -> int:
     if isinstance(key, Marker):
         return _KEY_BYTES
-    return _KEY_BYTES + len(key.key) + len(key.reason)
+    optional = (_SCHEDULE_BYTES if key.tries.due_ms else 0) + (_HOLD_BYTES if key.holder else 0)
+    return _KEY_BYTES + len(key.key) + len(key.reason) + optional
