@@ -210,3 +210,25 @@ def test_a_redrive_starts_no_call_that_cannot_end_within_a_stop(plan, after_s):
         assert set(sink.effects.values()) == {1}
 
     play(scene)
+
+
+@pytest.mark.parametrize(("slow_keys", "is_cut_off"), [("ab", False), ("aa", True)])
+async def test_slow_calls_among_many_quick_ones_count_only_if_they_share_a_key(
+    stage, slow_keys, is_cut_off
+):
+    async def handle(record):
+        await asyncio.sleep({"slow": 20, "first": 2}.get(record.text(), 0))
+
+    running = stage.start(handle, workers(2, by_key), source=Source.polling(1))
+    for key in slow_keys:
+        stage.put("slow", {"a": "alice", "b": "carol"}[key])
+        for _ in range(24):
+            await asyncio.sleep(1)
+            for _ in range(5):
+                stage.put("quick", "bob")
+    stage.put("first", "alice")
+    stage.put("queued", "alice")
+    stage.put("later", "bob")
+    await stage.until(244)
+    await stage.stop(running)
+    assert ("queued" not in stage.data) == is_cut_off

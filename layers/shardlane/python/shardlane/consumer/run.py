@@ -169,6 +169,7 @@ class Run:
             slots=self._slots,
             timeout_s=self._settings.handler_timeout_s,
             has_threads=self._environment.has_threads,
+            handled=lambda: self.channel.handled,
             on_timeout=self._on_timeout,
             report=timeouts.report if timeouts else lambda calls: None,
             protect=timeouts.protect if timeouts else lambda calls: None,

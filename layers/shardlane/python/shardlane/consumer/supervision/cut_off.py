@@ -3,13 +3,56 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from heapq import nlargest
+from typing import NamedTuple
 
 from shardlane.consumer.leases import LeaseTimings
 
 _CALL_MARGIN = 1.5
 """The next call may take this many times as long as the recent ones."""
 _RECHECK_S = 0.25
+_RECENT_S = 60.0
+_OUTLIER_CALLS = 25
+"""A call is an outlier if the workers finished this many calls each while it ran."""
+
+
+class SlowCall(NamedTuple):
+    """A call that the watchdog has seen in more than one sample."""
+
+    duration_s: float
+    key: str | None
+    other_calls: float
+    """How many calls of its size succeeded while it ran."""
+
+
+class RecentCalls:
+    """Estimates how long the next calls may take.
+
+    Rare slow calls do not count. The records that wait behind them are probably quick, and unless
+    those start, the next owner repeats all later ones.
+    """
+
+    def __init__(self, workers: int) -> None:
+        self._workers = workers
+        self._ended: deque[tuple[float, SlowCall]] = deque()
+
+    def add(self, now_s: float, ended: SlowCall) -> None:
+        self._ended.append((now_s, ended))
+
+    def long_call_s(self, now_s: float, running: Sequence[SlowCall]) -> float:
+        """Return the second longest duration, or the longest if there is only one worker."""
+        while self._ended and self._ended[0][0] < now_s - _RECENT_S:
+            self._ended.popleft()
+        calls = [*(call for _, call in self._ended), *running]
+        of_key = Counter(call.key for call in calls)
+        durations_s = [
+            call.duration_s
+            for call in calls
+            if call.other_calls < _OUTLIER_CALLS * self._workers or of_key[call.key] > 1
+        ]
+        return nlargest(min(2, self._workers), [0.0, 0.0, *durations_s])[-1]
 
 
 def last_start_s(timings: LeaseTimings, long_call_s: float) -> float:

@@ -11,13 +11,12 @@ import contextlib
 import logging
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from heapq import nlargest
 
 from shardlane.consumer.channel.progress import Delivery
+from shardlane.consumer.supervision.cut_off import RecentCalls, SlowCall
 from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.errors import HandlerTimeout
 from shardlane.support.tracebacks import stack_of
@@ -33,7 +32,6 @@ _SLOW_RESPONSE_S = 0.025
 """Five of Python's switch intervals. An event loop that responds later is short of CPU time."""
 _OVERLOADED_S = 1.5
 _MAX_OVERLOADED_S = 5.0
-_RECENT_S = 60.0
 
 
 @dataclass(eq=False, slots=True)
@@ -55,6 +53,8 @@ class WatchedCall:
 
     slot: Slot
     deliveries: tuple[Delivery, ...]
+    handled_before: int = 0
+    """The records that the process had handled when the call was first seen."""
     age_s: float = 0.0
     is_logged: bool = False
     error: HandlerTimeout | None = None
@@ -71,6 +71,8 @@ class Watchdog:
     slots: Sequence[Slot]
     timeout_s: float | None
     has_threads: bool
+    handled: Callable[[], int]
+    """Returns the number of records that the process has handled."""
     on_timeout: Callable[[], None]
     """Runs on the event loop."""
     report: Callable[[Sequence[WatchedCall]], None]
@@ -87,8 +89,7 @@ class Watchdog:
         self.loop_blocked_s = 0.0
         self.long_call_s = 0.0
         """The duration of the long calls among the running and recent ones."""
-        self._recent: deque[tuple[float, float]] = deque()
-        """The end and the age of the recent calls that were running in more than one sample."""
+        self._recent = RecentCalls(len(self.slots))
         self._clock_s = time.monotonic if self.has_threads else self._loop.time
         tenth_s = (self.timeout_s or SLOW_CALL_S) / 10
         self._interval_s = max(_MIN_INTERVAL_S, min(_MAX_INTERVAL_S, tenth_s))
@@ -164,23 +165,24 @@ class Watchdog:
                 continue
             call = before.get(slot)
             if call is None or call.deliveries is not deliveries:
-                call = WatchedCall(slot, deliveries)
+                call = WatchedCall(slot, deliveries, self.handled())
             elif self.loop_blocked_s <= elapsed_s or not self._is_suspended(slot):
                 call.age_s += elapsed_s  # A blocked loop counts only for the call that blocks it.
             self._calls[slot] = call
-        self._measure_calls([x for x in before.values() if self._calls.get(x.slot) is not x])
+        self._measure_calls(before)
 
-    def _measure_calls(self, ended: Sequence[WatchedCall]) -> None:
-        """With several workers, the longest call is ignored, because one outlier is no trend."""
-        recent, now_s = self._recent, self._sampled_s
-        recent.extend((now_s, each.age_s) for each in ended if each.age_s)
-        while recent and recent[0][0] < now_s - _RECENT_S:
-            recent.popleft()
-        ages_s = [0.0, 0.0, *(age_s for _, age_s in recent)]
-        ages_s += [each.age_s for each in self._calls.values()]
-        age_s = nlargest(min(2, len(self.slots)), ages_s)[-1]
+    def _measure_calls(self, before: Mapping[Slot, WatchedCall]) -> None:
+        for slot, call in before.items():
+            if call.age_s and self._calls.get(slot) is not call:
+                self._recent.add(self._sampled_s, self._as_slow(call))
+        running = [self._as_slow(each) for each in self._calls.values() if each.age_s]
+        self.long_call_s = self._recent.long_call_s(self._sampled_s, running)
+
+    def _as_slow(self, call: WatchedCall) -> SlowCall:
         # On average, a call runs for half an interval before and after the samples that see it.
-        self.long_call_s = age_s + self._interval_s if age_s else 0.0
+        duration_s = call.age_s + self._interval_s
+        others = (self.handled() - call.handled_before) / len(call.deliveries)
+        return SlowCall(duration_s, call.deliveries[0].key, others)
 
     def _time_out(self, calls: Sequence[WatchedCall]) -> None:
         if self.timeout_s is None:
