@@ -190,6 +190,32 @@ def test_a_process_finds_oversized_calls_although_others_receive_the_repeated_ba
     assert results == [0, 8, 16, 24, 32, None, None]
 
 
+def test_a_probe_does_not_wait_behind_a_throttled_record_of_its_own_call():
+    app = Deployment(policy=FailurePolicy.park, bulk_size=4, draw=lambda: 0.9)
+    table = Table([2], TimeoutError)
+    throttled = PartialFailure(dict.fromkeys(range(4), ConnectionError()))
+    errors = []
+
+    def insert(records):
+        if errors:
+            raise errors.pop(0)
+        table.insert(records)
+
+    function = app.function(insert)
+    first, second = (
+        event_from([(f"k{n}", {"n": n}) for n in range(at, at + 4)], at) for at in (0, 4)
+    )
+    function(first, Context())
+    app.clock.now_s += 15
+    assert reported(function(first, Context())) is None
+
+    # The fourth attempt is an extra one, before which no later record may start.
+    app.clock.now_s += 60
+    errors += [throttled] * 3 + [ConnectionError()]
+    assert reported(function(second, Context())) is None
+    assert table.rows[-4:] == [4, 5, 6, 7]
+
+
 @pytest.mark.parametrize("policy", ["stop", "drop", "park"])
 @pytest.mark.parametrize(("workers", "is_async"), [(1, False), (4, False), (4, True)])
 def test_probes_keep_the_order_of_each_key(policy, workers, is_async):

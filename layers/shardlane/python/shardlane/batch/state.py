@@ -408,8 +408,10 @@ class Batch:
                 return False
             # If the batch stopped at the cause, a later record would only be written twice.
             if step is Step.PROBE_SINK and self.policies.of(error).action is not Action.STOP:
-                keys = [self.records.keys[at] for at in group]
-                position = group[first_of_random_key(keys, self.settlement.draw())]
+                # A probe behind a pause would wait for a record that is waiting for the probe.
+                candidates = self._schedule.before_pause(group) or group[:1]
+                keys = [self.records.keys[at] for at in candidates]
+                position = candidates[first_of_random_key(keys, self.settlement.draw())]
             bulk.begin_probe(position, Probe(group, error, step))
             self._schedule.put_back(position)
             return True

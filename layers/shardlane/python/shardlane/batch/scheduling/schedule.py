@@ -75,6 +75,12 @@ class Schedule:
         ready = (each for each in self._ready if each < self._limit and not self._settled[each])
         return sorted(ready)
 
+    def before_pause(self, positions: Sequence[int]) -> list[int]:
+        """Return those of these positions that neither ``pause_after`` nor ``stop`` holds back."""
+        pauses = (each + 1 for each in self._barriers if not self._settled[each])
+        end = min([self._limit, *pauses])
+        return [each for each in positions if each < end]
+
     def take_early(self, positions: Iterable[int]) -> None:
         """Take some of the ``startable`` positions ahead of the lower ones."""
         taken = set(positions)
