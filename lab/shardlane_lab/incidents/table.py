@@ -25,7 +25,7 @@ TRANSACTION_FACTOR = 2
 
 _RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 126, 100
 """The approximate sizes of the items without their variable attributes."""
-_SCHEDULE_BYTES, _HOLD_BYTES = 45, 55
+_SCHEDULE_BYTES, _HOLD_BYTES = 37, 55
 _KEYS = "keys"
 _READS = frozenset(("keys", "key", "find_keys", "count_keys", "parked", "occupant", "hints"))
 _WITHOUT_REQUEST = ("fitted", "payload")  # Small payloads are part of the record's item.
