@@ -88,10 +88,10 @@ def test_store_uses_the_default_session_of_the_application(monkeypatch):
     assert DynamoDBParkingStore(TABLE)._table.client.meta.region_name == "eu-north-1"
 
 
-def test_store_reads_the_table_without_importing_boto3(server, monkeypatch):
-    monkeypatch.setenv("AWS_CA_BUNDLE", str(server.certificate))
+def test_boto3_shares_the_session_when_it_is_imported_later():
+    """A second session would load the SDK's data again, which lengthens the cold start."""
     code = (
-        "import sys; from shardlane import ParkingLot; "
-        "print(ParkingLot(table='parking', consumer='c').open().keys('c'), 'boto3' in sys.modules)"
+        "from shardlane import ParkingLot; ParkingLot(table='parking', consumer='c').open(); "
+        "import boto3; print(boto3.DEFAULT_SESSION is not None)"
     )
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "[] False"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "True"

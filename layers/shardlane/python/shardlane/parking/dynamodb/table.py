@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BytesIO
 from typing import Any
 
-import botocore.session
+import boto3
 from botocore import exceptions
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
@@ -106,12 +105,8 @@ def new_client(service: Any) -> Any:
         retries={"total_max_attempts": 1},
         max_pool_connections=MAX_CONNECTIONS,
     )
-    if "boto3" in sys.modules:  # The application may have configured its default session.
-        import boto3
-
-        client = boto3.client(service, config=config)
-    else:  # Importing boto3 would lengthen the cold start.
-        client = botocore.session.get_session().create_client(service, config=config)
+    # The default session shares the SDK's data with the application's own clients.
+    client = boto3.client(service, config=config)
     reuse_root_certificates(client)
     return client
 
