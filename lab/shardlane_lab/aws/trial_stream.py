@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from shardlane_lab.kinesis.client import InProcessKinesis
@@ -16,12 +17,27 @@ STREAM = "orders"
 MOST_AT_ONCE = 500
 
 
+class _TrialLoop(VirtualTimeLoop):
+    @contextmanager
+    def shardlane_suspended(self) -> Iterator[None]:
+        """Lets the processor run an async handler on its own loop. Virtual time stands still."""
+        task = asyncio.current_task()
+        assert task is not None  # Every invocation runs in a task.
+        asyncio._leave_task(self, task)
+        asyncio._set_running_loop(None)
+        try:
+            yield
+        finally:
+            asyncio._set_running_loop(self)
+            asyncio._enter_task(self, task)
+
+
 class TrialStream:
     """The base of a trial: its event loop, and the methods that write to its stream."""
 
     def __init__(self, model: Kinesis) -> None:
         self.client = InProcessKinesis(model, wall_ms)
-        self._runner = asyncio.Runner(loop_factory=VirtualTimeLoop)
+        self._runner = asyncio.Runner(loop_factory=_TrialLoop)
         self._last_put: dict[str, str] = {}
         """The newest sequence number of each shard."""
 

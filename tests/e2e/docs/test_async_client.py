@@ -1,9 +1,8 @@
-"""Runs the async client of docs/guides/lambda.md, and its test in testing.md, with aiohttp."""
+"""Runs the async client of docs/guides/lambda.md with aiohttp, in each kind of test."""
 
 import asyncio
 import os
 import threading
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
@@ -67,7 +66,9 @@ def test_one_module_serves_direct_calls_async_tests_and_the_fixture(billing, kin
     billing.function(event(0), Context())
     for number in (2, 3):
         asyncio.run(asyncio.to_thread(billing.function, event(number), Context()))
-    names = run_block("testing.md", "test_an_async_handler", lambda_handler=billing.function)
     for _ in range(2):
-        names["test_an_async_handler"](partial(kinesis_mapping, timeout_s=60))
+        trial = kinesis_mapping(billing.function, timeout_s=60)
+        trial.put("1", "alice")
+        trial.settle()
+        assert trial.handled() == ["1"]
     assert (billing.orders, billing.app.parked()) == ([0, 2, 3, 1, 1], {})

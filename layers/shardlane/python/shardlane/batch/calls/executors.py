@@ -358,7 +358,11 @@ class KeptLoop:
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         """Raises ``ShardlaneError`` on a thread whose event loop is running."""
-        if asyncio._get_running_loop() is not None:
+        running = asyncio._get_running_loop()
+        if suspended := getattr(running, "shardlane_suspended", None):  # The lab's test fixture.
+            with suspended():
+                return self.run(main)
+        if running is not None:
             main.close()
             raise ShardlaneError(
                 "cannot run an async handler because this thread is already running an event loop; "
