@@ -11,6 +11,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure
 from shardlane.errors import StoreUnavailable
 from shardlane.handling import parking_limits
+from shardlane.handling.room import Room
 from shardlane.parking.keys import Tries, key_hash
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import parked, parked_key
@@ -244,7 +245,7 @@ def test_an_aggregate_that_needs_many_deliveries_does_not_wait_as_well(small_lim
     stream = Stream().fill(SMALL_LIMIT)
     function = stream.environment()
     assert stream.deliver(function, run_of(11, "other")) == 0
-    stream.call_s, data = 0.7, packed([(f"bad-{part}", b"{}") for part in range(40)])
+    stream.call_s, data = 0.7, packed([(f"bad-{part}", b"{}") for part in range(100)])
     stream.deliver(function, [entry(100, "outer", data)], timeout_s=3)
     stream.deliver(function, [entry(100, "outer", data)], timeout_s=3)
     assert stream.parked > SMALL_LIMIT
@@ -268,6 +269,43 @@ def test_groups_of_a_function_that_raises_share_one_wait(small_limit, has_entryp
             wrapped = processor.entrypoint(function) if has_entrypoint else function
             wrapped({"Records": entries}, context)
     assert stream.parked == SMALL_LIMIT + len(entries)
+
+
+def test_a_slow_function_that_raises_keeps_the_bound(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    processor, entries = stream.processor(), run_of(100)
+
+    @processor.entrypoint
+    def function(event, context):
+        process_partial_response(event, stream.handle, processor, context)
+        raise RuntimeError("deliver the whole batch again")
+
+    for _ in range(1 + MAX_RETRIES):
+        with suppress(RuntimeError):
+            function({"Records": entries}, Timeout(stream.clock, 30))
+        stream.call_s = 3
+    assert stream.parked == SMALL_LIMIT + len(entries)
+
+
+@pytest.mark.parametrize(("call_s", "timeout_s"), [(0.25, 30), (0, 1)])
+def test_a_bulk_handler_waits_with_a_large_aggregate_or_a_short_timeout(
+    small_limit, call_s, timeout_s
+):
+    stream = Stream(call_s=call_s).fill(SMALL_LIMIT)
+    data = packed([(f"bad-{part}", b"{}") for part in range(200)])
+    function = stream.environment(bulk_size=200)
+    assert stream.deliver(function, [entry(0, "outer", data)], timeout_s) == 0
+    assert stream.parked == SMALL_LIMIT
+
+
+def test_the_groups_of_one_invocation_count_as_one_delivery(small_limit):
+    stream = Stream().fill(SMALL_LIMIT)
+    processor, entries, context = stream.processor(), run_of(11 * 25), Context()
+    with processor._runner.invocation(context):
+        for group in range(25):
+            part = {"Records": entries[group::25]}
+            process_partial_response(part, stream.handle, processor, context)
+    assert stream.parked == SMALL_LIMIT
 
 
 @pytest.mark.parametrize("call_s", [0.2, 0.7, 1.2])
@@ -359,21 +397,27 @@ def test_a_share_of_a_large_limit_ends_before_others_can_fill_the_lot():
     assert stream.parked == 900
 
 
-def test_threads_park_at_the_same_time_without_exceeding_max_parked_keys():
-    counting, writing = threading.Barrier(8), threading.Barrier(3)
-    counts = count()
+def test_threads_of_one_invocation_write_one_new_key_at_a_time():
+    """Another invocation could otherwise miss several keys in its count."""
+    has_failed, memory, requests = threading.Barrier(8), MemoryParkingStore(), []
 
-    def before_request(name):
-        if name == "park_first":
-            writing.wait(60)
+    class Together(Stream):
+        def handle(self, given):
+            has_failed.wait(60)
+            super().handle(given)
 
-    def after_request(name):
-        if name == "count_keys" and next(counts) < 8:
-            counting.wait(60)
-
-    stream = Stream(hooked(MemoryParkingStore(), before_request, after_request))
+    stream = Together(hooked(memory, requests.append))
     assert stream.deliver(stream.environment(limit=3, attempts=1, workers=8), run_of(8)) is not None
-    assert stream.parked == 3
+    assert requests[:8] == ["keys", *["count_keys", "park_first"] * 3, "count_keys"]
+    assert memory.count_keys("orders") == 3
+
+
+def test_a_count_allows_for_the_keys_that_other_threads_are_writing():
+    room = Room(lambda: 0.0)
+    assert [room.reserve(lambda: 2) for _ in range(3)] == [True, True, False]
+    room.release(is_used=False)
+    room.release(is_used=True)
+    assert [room.reserve(lambda: 1) for _ in range(2)] == [True, False]
 
 
 def test_max_parked_keys_adds_no_request_to_a_healthy_batch():

@@ -15,6 +15,7 @@ from shardlane.batch.invocation import HandlerState, Invocation
 from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock, deadline_of
+from shardlane.handling.blockers import Blockers
 from shardlane.handling.calls import Call
 from shardlane.handling.credit import Credit
 from shardlane.handling.rules import DropLimit
@@ -39,7 +40,7 @@ async def process_on_running_loop(
     """
     policies, credit = Policies(FailurePolicy.stop()), Credit(clock.monotonic_s)
     overrun = Interrupt(clock, deadline_of(context, None, clock.monotonic_s()), Invocation())
-    budget = Budget(overrun, HandlerState(DropLimit(policies, credit)))
+    budget = Budget(overrun, HandlerState(DropLimit(policies, credit), Blockers(credit)))
     settlement = Settlement(policies, None, draw=draw, credit=credit)
     batch = Batch(EventRecords(entries), settlement, budget)
     await run_on_loop(Dispatcher(batch, Failures(BatchParking(batch))), handler, workers)

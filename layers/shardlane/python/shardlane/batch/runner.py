@@ -32,6 +32,7 @@ from shardlane.batch.scheduling.bulk import BulkCalls
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import BadEvent, SettingsError
+from shardlane.handling.blockers import Blockers
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
 from shardlane.handling.credit import Credit
 from shardlane.handling.probes import Probes, Suspicion
@@ -200,13 +201,15 @@ class Runner:
     def budget(self, handler: Handler, overrun: Overrun, *, is_first: bool) -> Budget:
         name, handlers = name_of(handler), overrun.invocation.handlers
         if (shared := handlers.get((self._credit, name))) is None:
-            shared = HandlerState(DropLimit(self.policies, self._credit))
+            shared = HandlerState(DropLimit(self.policies, self._credit), Blockers(self._credit))
             handlers[self._credit, name] = shared
         return Budget(overrun, shared, is_first=is_first)
 
     def settlement(self, lot: OpenLot | None, credit: Credit, budget: Budget) -> Settlement:
-        drops = budget.shared.drops
-        return Settlement(self.policies, lot, draw=self.draw, credit=credit, drops=drops)
+        drops, blockers = budget.shared.drops, budget.shared.blockers
+        return Settlement(
+            self.policies, lot, draw=self.draw, credit=credit, drops=drops, blockers=blockers
+        )
 
     def bulk_calls(self, suspicion: Suspicion | None = None) -> BulkCalls | None:
         """Without ``suspicion``, the batch neither uses nor changes what others have shown."""

@@ -44,7 +44,7 @@ class Blocker(NamedTuple):
 
 
 class Blockers:
-    """The waits that one batch or subscription has seen. If threads race, a wait ends sooner."""
+    """The waits that one delivery or subscription has seen. Threads that race shorten a wait."""
 
     def __init__(self, credit: Credit) -> None:
         self._credit = credit

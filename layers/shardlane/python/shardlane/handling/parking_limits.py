@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -66,7 +66,9 @@ class ParkingLimits:
         window_s: The period to which ``max_new_keys`` applies; by default the whole lifetime.
     """
 
-    def __init__(self, policies: Policies, credit: Credit, window_s: float | None) -> None:
+    def __init__(
+        self, policies: Policies, credit: Credit, blockers: Blockers, window_s: float | None
+    ) -> None:
         self._max_parked = policies.lot.max_parked_keys if policies.lot is not None else None
         self._max_new = policies.max_new_keys
         self._credit = credit
@@ -76,7 +78,13 @@ class ParkingLimits:
         self._new_keys: set[str] = set()
         self._below_max = Room(credit.now_s)
         self._below_large = Room(credit.now_s)
-        self._blockers = Blockers(credit)
+        self._blockers = blockers
+        is_serial = self._max_parked is not None and window_s is None
+        self._turn: AbstractContextManager[object] = (
+            threading.Lock() if is_serial else nullcontext()
+        )
+        """A batch parks one new key at a time, so it can exceed ``max_parked_keys`` by only one.
+        A subscription does not, because its healthy records would wait for the same threads."""
         self._successes = credit.successes
         self._error_classes: set[type] = set()
         """The errors since the last success."""
@@ -92,14 +100,15 @@ class ParkingLimits:
         self._note_error(candidate.error)
         reserved: list[Room] = []
         is_admitted = False
-        try:
-            cause = self._explicit_objection(candidate, lot, reserved)
-            cause = cause or self._bounded_objection(candidate, lot, reserved)
-            is_admitted = not cause
-            yield cause
-        finally:
-            for room in reserved:
-                room.release(is_used=is_admitted)
+        with self._turn:
+            try:
+                cause = self._explicit_objection(candidate, lot, reserved)
+                cause = cause or self._bounded_objection(candidate, lot, reserved)
+                is_admitted = not cause
+                yield cause
+            finally:
+                for room in reserved:
+                    room.release(is_used=is_admitted)
 
     def _explicit_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
         max_parked, max_new = self._max_parked, self._max_new

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol
 
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
-from shardlane.handling.blockers import Blocker
+from shardlane.handling.blockers import Blocker, Blockers
 from shardlane.handling.credit import Credit
 from shardlane.handling.parking_limits import Candidate, ParkingLimits, is_unexplained
 from shardlane.handling.parking_limits import record_id as record_id
@@ -55,6 +55,7 @@ class Settlement:
         parked_keys: The keys whose records are parked instead of handled.
         window_s: The period to which the limits per batch apply; by default the whole lifetime.
         drops: A limit to share with other batches of the same delivery.
+        blockers: The same for the count of that delivery.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class Settlement:
         parked_keys: KeySet | None = None,
         window_s: float | None = None,
         drops: DropLimit | None = None,
+        blockers: Blockers | None = None,
     ) -> None:
         self.policies = policies
         self.lot = lot
@@ -75,7 +77,7 @@ class Settlement:
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
         self._drops = drops or DropLimit(policies, credit, window_s)
         self._lock = threading.Lock()
-        self._limits = ParkingLimits(policies, credit, window_s)
+        self._limits = ParkingLimits(policies, credit, blockers or Blockers(credit), window_s)
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
         self.has_replays = False

@@ -30,10 +30,10 @@ DEFAULT_HOLD_MS = 60_000.0
 """How long the function is assumed to keep running when there is no Lambda context."""
 PARKING_S = 0.02
 """The assumed time to park one key."""
-MIN_LIMIT_S = 0.5
-"""With less time left, reading the size of the lot could use up the time to park a record."""
-MAX_AGGREGATE_TIMEOUTS = 4
-"""An aggregate whose first attempts take longer needs the mapping's retries for its own parts."""
+MAX_SIZE_READ_S = 0.5
+"""Reading the size of the lot is given this long, or a sixth of the timeout if that is less."""
+MAX_WAITING_TIMEOUTS = 8
+"""A batch whose first attempts take more timeouts may need the mapping's retries for itself."""
 
 
 def watch_for_crashes(
@@ -73,6 +73,9 @@ class BatchParking:
     def __init__(self, batch: Batch, aggregate: Record | None = None) -> None:
         self.batch = batch
         self._aggregate = aggregate
+        self._started_s = batch.clock.monotonic_s()
+        self._failed_attempts = 0
+        """Only estimates the pace, so threads need no lock."""
 
     def park_behind_its_key(self, position: int) -> bool:
         """Park the record and the next ones of its key. Return False if the key was lifted."""
@@ -115,6 +118,7 @@ class BatchParking:
 
     def judge(self, position: int, error: Exception, attempts: Attempts, *, last: bool) -> Verdict:
         settlement = self.batch.settlement
+        self._failed_attempts += 1
         is_late_attempt = last or not self.batch.budget.fits(self.batch.clock.monotonic_s())
         if is_late_attempt and settlement.lot is not None:
             settlement.lot = settlement.lot.until(self.batch.deadline.answer_s)
@@ -169,10 +173,19 @@ class BatchParking:
         return Blocker(start, is_first=False, has_time=self._has_time_to_wait())
 
     def _has_time_to_wait(self) -> bool:
-        batch, budget = self.batch, self.batch.budget
-        aggregate_s = batch.records.first_end * (budget.longest_call_s + PARKING_S)
-        is_slow = aggregate_s > MAX_AGGREGATE_TIMEOUTS * budget.invocation.timeout_s
-        return not is_slow and budget.fits(batch.clock.monotonic_s() + MIN_LIMIT_S)
+        """A wait adds to the deliveries of an aggregate, or of a batch that returns as a whole."""
+        records, budget, now_s = (
+            self.batch.records,
+            self.batch.budget,
+            self.batch.clock.monotonic_s(),
+        )
+        attempt_s, timeout_s = (
+            (now_s - self._started_s) / self._failed_attempts,
+            budget.invocation.timeout_s,
+        )
+        needed_s = len(records.keys) * attempt_s + records.first_end * PARKING_S
+        has_retries = needed_s <= MAX_WAITING_TIMEOUTS * timeout_s
+        return has_retries and budget.fits(now_s + min(MAX_SIZE_READ_S, timeout_s / 6))
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
