@@ -84,8 +84,14 @@ def test_an_existing_mapping_keeps_its_stack_and_logical_id(project):
     assert not re.search(r'"Fn::Sub": (\[\s*)?\{', text), "Fn::Sub accepts only a string"
     resources = json.loads(text)["Resources"]
     assert resources[MAPPING_ID]["Type"] == "AWS::Lambda::EventSourceMapping"
+    # `cdk diff` reports a replacement for any other expression, even one with the same value.
+    properties = resources[MAPPING_ID]["Properties"]
+    assert properties["EventSourceArn"] == "arn:aws:kinesis:eu-west-1:111122223333:stream/orders"
+    assert properties["StartingPosition"] == "TRIM_HORIZON"
+    assert "StartingPositionTimestamp" not in properties
     (function,) = (name for name, each in resources.items() if each["Type"].endswith("::Function"))
     assert {function, "Grants"} <= set(resources[MAPPING_ID]["DependsOn"])
+    assert "Grants" in resources[function]["DependsOn"]
     role, _ = resources[function]["Properties"]["Role"]["Fn::GetAtt"]
     assert resources["Grants"]["Properties"]["Roles"] == [{"Ref": role}]
 
