@@ -218,7 +218,14 @@ def _add_mapping(
             return
         found.notes.append(f"{name}: the source is defined elsewhere; assumed to be Kinesis")
     function = _target(template, properties.get("FunctionName"), _FUNCTIONS)
+    if _is_from_another_stack(*template.origin(properties.get("FunctionName"))):
+        found.notes.append(f"{name}: the function is in another stack, so it is not checked")
     _add_reader(found, template, name, source, properties, function)
+
+
+def _is_from_another_stack(template: Template, value: Any) -> bool:
+    _, resource = template.referenced(value)
+    return "Fn::ImportValue" in section(value) or str(resource.get("Type")) in NESTED_STACKS
 
 
 def _signs_of_another_service(services: Services, settings: dict[str, Any]) -> Iterator[str]:

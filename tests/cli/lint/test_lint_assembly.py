@@ -67,6 +67,22 @@ def test_a_finding_of_the_nested_template_itself_fails_the_check(lint, tmp_path)
     assert (status, lines[-1]) == (1, "1 finding in 1 Kinesis mapping")
 
 
+@pytest.mark.parametrize(
+    "function", [{"Fn::GetAtt": ["Functions", "Outputs.Name"]}, {"Fn::ImportValue": "billing"}]
+)
+def test_a_function_of_another_stack_is_reported_as_not_checked(function, lint, tmp_path):
+    child = {
+        "Parameters": {"Function": {"Type": "String"}},
+        "Resources": {"M": mapping(FunctionName=ref("Function"))},
+    }
+    functions = {"Resources": {"F": resource("Lambda::Function")}}
+    stacks = {"Functions": nested_stack("f"), "Child": nested_stack("child", Function=function)}
+    SynthesizedApp(tmp_path).stack("S", stacks, nested={"f": functions, "child": child})
+    status, lines = lint("--strict")
+    assert status == 0
+    assert lines[1].startswith("note: S.template.json: Child/M: the function is in another stack")
+
+
 def test_each_mapping_is_counted_once(lint, tmp_path):
     """The CDK writes a file for each of two equal templates, but publishes only one."""
     child, unused = {"Resources": {"M": mapping()}}, {"Resources": {"N": mapping()}}
