@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import shlex
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from shardlane_cli.common.files import InputError, read_json
+from shardlane_cli.common.text import printable
 from shardlane_cli.lint.cloud_assembly import asset_files
 from shardlane_lab.errors import AssemblyError, TemplateError
 from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION
@@ -26,6 +28,8 @@ _USE_THE_CLI = (
     "If the app works with the CDK CLI, run `npx aws-cdk@latest synth` and pass --assembly cdk.out."
 )
 _PYTHON = re.compile(r"^\s*(?:python|python3|\.venv/bin/python)(?=\s|$)")
+
+log = logging.getLogger(__name__)
 
 
 def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None) -> Path:
@@ -67,11 +71,13 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
 
 
 def _cached_context(app: Path) -> dict[str, Any]:
+    """The file is only a cache, so an invalid one does not stop a local run."""
     path = app / "cdk.context.json"
-    values = read_json(path) if path.is_file() else {}
-    if not isinstance(values, dict):
-        raise AssemblyError(f"{path} must contain a JSON object, got {type(values).__name__}")
-    return values
+    try:
+        return _read(path) if path.is_file() else {}
+    except TemplateError as error:
+        log.warning("warning: the app runs without its cached context: %s", printable(str(error)))
+        return {}
 
 
 def _context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, str]:

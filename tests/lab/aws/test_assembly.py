@@ -38,7 +38,8 @@ def received(tmp_path, monkeypatch):
         (tmp_path / "cdk.json").write_text(
             json.dumps({"app": command, "context": configured or {}})
         )
-        (tmp_path / "cdk.context.json").write_text(json.dumps(cached))
+        content = cached if isinstance(cached, bytes) else json.dumps(cached).encode()
+        (tmp_path / "cdk.context.json").write_bytes(content)
         synthesize(tmp_path, tmp_path / "out", given)
         return json.loads((tmp_path / "environment.json").read_text())
 
@@ -62,9 +63,20 @@ def test_a_large_context_is_passed_in_a_file(received):
     assert json.loads(Path(received(cached)["CONTEXT_OVERFLOW_LOCATION_ENV"]).read_text()) == cached
 
 
-def test_an_invalid_context_file_is_named(received):
-    with pytest.raises(AssemblyError, match=r"cdk\.context\.json must contain a JSON object"):
-        received([])
+def test_a_context_file_in_utf_16_is_read(received):
+    variables = received('{"city": "Köln"}'.encode("utf-16"))
+    assert json.loads(variables["CDK_CONTEXT_JSON"]) == {"city": "Köln"}
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [(b"[]", "must contain a JSON object"), (b"", "is empty"), (b"{\n<<<<<<< HEAD", ":2: invalid")],
+)
+def test_an_invalid_context_file_is_ignored_with_a_warning(content, cause, received, caplog):
+    assert json.loads(received(content, {"a": "file"})["CDK_CONTEXT_JSON"]) == {"a": "file"}
+    (warning,) = caplog.messages
+    assert "cdk.context.json" in warning
+    assert cause in warning
 
 
 def test_a_failure_shows_both_outputs_and_the_alternative(tmp_path):
