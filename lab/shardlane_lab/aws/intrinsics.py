@@ -32,7 +32,15 @@ _TYPES: Mapping[str, tuple[str, str]] = {
 """The name property and the ARN format of each resource type. A stream consumer's ARN ends with its
 creation time, which a template cannot know, so 0 is used."""
 _REF_IS_ARN = ("AWS::SNS::Topic", "AWS::Kinesis::StreamConsumer", "AWS::Lambda::LayerVersion")
-_MAX_BUCKET_NAME, _MAX_QUEUE_NAME = 63, 80
+_MAX_NAME_LENGTHS = {
+    "AWS::Kinesis::Stream": 128,
+    "AWS::S3::Bucket": 63,
+    "AWS::SQS::Queue": 80,
+    "AWS::SNS::Topic": 256,
+    "AWS::DynamoDB::Table": 255,
+    "AWS::DynamoDB::GlobalTable": 255,
+}
+_FIFO_PROPERTIES = {"AWS::SQS::Queue": "FifoQueue", "AWS::SNS::Topic": "FifoTopic"}
 _NO_VALUE = object()
 """The result of ``AWS::NoValue``, which removes its property."""
 Properties = Mapping[str, Any]
@@ -111,11 +119,12 @@ class Resolver:
         kind, properties = self._resource(stack, logical_id)
         chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
         made = f"{stack.name}-{logical_id}"
+        if kind in _FIFO_PROPERTIES:
+            is_fifo = self.resolve(stack, properties.get(_FIFO_PROPERTIES[kind]))
+            made += ".fifo" * (parameter_text(is_fifo) == "true")
+        made = made[-_MAX_NAME_LENGTHS.get(kind, len(made)) :]
         if kind == "AWS::S3::Bucket":
-            made = made[-_MAX_BUCKET_NAME:].lstrip("-").lower()
-        elif kind == "AWS::SQS::Queue":
-            is_fifo = parameter_text(self.resolve(stack, properties.get("FifoQueue"))) == "true"
-            made = (made + ".fifo" * is_fifo)[-_MAX_QUEUE_NAME:]
+            made = made.lstrip("-").lower()
         return str(chosen or made)
 
     def arn(self, stack: Stack, logical_id: str) -> str:

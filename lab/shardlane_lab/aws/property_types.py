@@ -17,7 +17,10 @@ _INTEGERS = (
     *("MemorySize", "ReservedConcurrentExecutions"),
     *("RetentionInDays", "RetentionPeriodHours", "ShardCount"),
 )
-_BOOLEANS = ("BisectBatchOnFunctionError", "ContentBasedDeduplication", "Enabled", "FifoQueue")
+_BOOLEANS = (
+    *("BisectBatchOnFunctionError", "Enabled"),
+    *("ContentBasedDeduplication", "FifoQueue", "FifoTopic"),
+)
 
 
 def typed(properties: Properties) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import json
+import logging
 import os
 import sys
 import threading
@@ -15,13 +16,17 @@ from typing import Any
 
 import botocore.session
 from botocore.config import Config
+from botocore.exceptions import ClientError, ParamValidationError
 
+from shardlane_cli.common.text import printable
 from shardlane_lab.aws.batches import object_key
 from shardlane_lab.aws.cloudwatch import Client
 from shardlane_lab.aws.mapping import Destination
 from shardlane_lab.aws.sandbox import LOCAL_REGION
 from shardlane_lab.aws.template import ResourceSpec
 from shardlane_lab.errors import ProcessError
+
+log = logging.getLogger(__name__)
 
 STARTED_WITHIN_S = 60.0
 ENDPOINT_VARIABLES = (
@@ -159,10 +164,21 @@ _QUEUE_ATTRIBUTES = (
 _TABLE_PARTS = ("AttributeDefinitions", "KeySchema", "LocalSecondaryIndexes")
 
 
-def create_resources(resources: Iterable[ResourceSpec], client: Client) -> None:
-    """Creates the resources with blocking calls. ``client`` returns the client for a service."""
+def create_resources(resources: Iterable[ResourceSpec], client: Client) -> list[ResourceSpec]:
+    """Creates the resources with blocking calls, and returns those that moto accepted.
+
+    ``client`` returns the client for a service.
+    """
+    created = []
     for each in resources:
-        _CREATE[each.type](each.name, each.properties, client)
+        try:
+            _CREATE[each.type](each.name, each.properties, client)
+        except (ClientError, ParamValidationError) as error:
+            reason = " ".join(str(error).split())
+            log.warning("%s", printable(f"warning: skipped the {each.type} {each.name}: {reason}"))
+        else:
+            created.append(each)
+    return created
 
 
 def _queue(name: str, properties: Properties, client: Client) -> None:
@@ -175,7 +191,10 @@ def _queue(name: str, properties: Properties, client: Client) -> None:
 
 
 def _topic(name: str, properties: Properties, client: Client) -> None:
-    client("sns").create_topic(Name=name)
+    attributes = {
+        each: "true" for each in ("FifoTopic", "ContentBasedDeduplication") if properties.get(each)
+    }
+    client("sns").create_topic(Name=name, Attributes=attributes)
 
 
 def _bucket(name: str, properties: Properties, client: Client) -> None:

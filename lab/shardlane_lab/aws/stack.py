@@ -149,9 +149,9 @@ class LocalStack:
     async def _start_aws(self) -> None:
         self._stack.push_async_callback(self._aws.stop)
         await self._aws.start(self._options.aws_port)
-        await asyncio.to_thread(create_resources, self._template.others, self._aws.client)
+        created = await asyncio.to_thread(create_resources, self._template.others, self._aws.client)
         self._run(self._feed.run())
-        queues = [each.name for each in self._template.others if each.type == "AWS::SQS::Queue"]
+        queues = [each.name for each in created if each.type == "AWS::SQS::Queue"]
         if queues:
             self._run(QueueMetrics(self._aws.client).run(queues, self._observe))
 

@@ -57,6 +57,31 @@ def test_a_function_runs_with_the_installed_packages_instead_of_a_public_layer(a
     assert "skipped S/Remote" in remote
 
 
+def test_the_resources_of_a_nested_stack_do_not_stop_a_function(app, capsys, caplog):
+    def resource(kind, **properties):
+        return {"Type": f"AWS::{kind}", "Properties": properties}
+
+    resources = {
+        "Rejected": resource("SQS::Queue", QueueName="not valid"),
+        "Incomplete": resource("DynamoDB::Table", TableName="incomplete"),
+        "Named": resource("SNS::Topic", TopicName="named.fifo", FifoTopic=True),
+        "Unnamed": resource("SNS::Topic", FifoTopic="true"),
+        "Audit" * 40: resource("Kinesis::Stream"),
+    }
+    parent = {"Billing": function("billing", Timeout=60), "Shared": nested_stack("shared")}
+    app.stack("S", parent, assets=("code",), nested={"shared": {"Resources": resources}})
+    code = b"""import boto3
+def handler(event, context):
+    return [each["TopicArn"].split(":")[-1] for each in boto3.client("sns").list_topics()["Topics"]]
+"""
+    write_files(app.folder / "asset.code", {"app.py": code})
+    assert invoke("billing") == 0
+    assert json.loads(capsys.readouterr().out) == ["named.fifo", "S-Shared-Unnamed.fifo"]
+    queue, table = caplog.messages
+    assert queue.startswith("warning: skipped the AWS::SQS::Queue not valid: ")
+    assert table.startswith("warning: skipped the AWS::DynamoDB::Table incomplete: ")
+
+
 @pytest.mark.parametrize(
     ("name", "cause"), [("node", "only Python functions"), ("report", "'OfAnotherApp'")]
 )
