@@ -271,9 +271,12 @@ def test_groups_of_a_function_that_raises_share_one_wait(small_limit, has_entryp
     assert stream.parked == SMALL_LIMIT + len(entries)
 
 
-def test_a_slow_function_that_raises_keeps_the_bound(small_limit):
+@pytest.mark.parametrize(
+    ("keys", "call_s", "attempts"), [(100, 3, None), (79, 3, None), (100, 2, 5)]
+)
+def test_a_slow_function_that_raises_keeps_the_bound(small_limit, keys, call_s, attempts):
     stream = Stream().fill(SMALL_LIMIT)
-    processor, entries = stream.processor(), run_of(100)
+    processor, entries = stream.processor(attempts=attempts), run_of(keys)
 
     @processor.entrypoint
     def function(event, context):
@@ -283,7 +286,7 @@ def test_a_slow_function_that_raises_keeps_the_bound(small_limit):
     for _ in range(1 + MAX_RETRIES):
         with suppress(RuntimeError):
             function({"Records": entries}, Timeout(stream.clock, 30))
-        stream.call_s = 3
+        stream.call_s = call_s
     assert stream.parked == SMALL_LIMIT + len(entries)
 
 

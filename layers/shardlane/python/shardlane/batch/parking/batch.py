@@ -32,8 +32,8 @@ PARKING_S = 0.02
 """The assumed time to park one key."""
 MAX_SIZE_READ_S = 0.5
 """Reading the size of the lot is given this long, or a sixth of the timeout if that is less."""
-MAX_WAITING_TIMEOUTS = 8
-"""A batch whose first attempts take more timeouts may need the mapping's retries for itself."""
+MAX_WAITING_TIMEOUTS = 18
+"""A batch whose attempts take more timeouts may need the mapping's retries for itself."""
 
 
 def watch_for_crashes(
@@ -134,7 +134,7 @@ class BatchParking:
                 hold_ms=hold_ms,
                 holder=self._holder(record),
                 batch_keys=len(self._first_positions),
-                blocker=self._blocker(position),
+                blocker=self._blocker(position, error),
             )
         except ParkingError as rejection:
             return cannot_park(rejection)
@@ -152,7 +152,7 @@ class BatchParking:
             return False
         return all(each.key != key for each in lot.held)
 
-    def _blocker(self, position: int) -> Blocker | None:
+    def _blocker(self, position: int, error: Exception) -> Blocker | None:
         """Return where the shard waits, if it cannot advance without this record.
 
         Normally that is the delivery's first Kinesis record. If the function raises instead of
@@ -164,28 +164,23 @@ class BatchParking:
         start = (batch.source and batch.source.first_number) or invocation.first_number
         if int(records.sequence_numbers[0]) == invocation.lowest_number:
             if position < records.first_end:
-                return Blocker(start, has_time=self._has_time_to_wait())
+                return Blocker(start, has_time=self._has_time_to_wait(error))
             # Another worker may still be parking the first record behind its key.
             if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
                 return None
         if budget.shared.unsettled:
             return None
-        return Blocker(start, is_first=False, has_time=self._has_time_to_wait())
+        return Blocker(start, is_first=False, has_time=self._has_time_to_wait(error))
 
-    def _has_time_to_wait(self) -> bool:
+    def _has_time_to_wait(self, error: Exception) -> bool:
         """A wait adds to the deliveries of an aggregate, or of a batch that returns as a whole."""
-        records, budget, now_s = (
-            self.batch.records,
-            self.batch.budget,
-            self.batch.clock.monotonic_s(),
-        )
-        attempt_s, timeout_s = (
-            (now_s - self._started_s) / self._failed_attempts,
-            budget.invocation.timeout_s,
-        )
-        needed_s = len(records.keys) * attempt_s + records.first_end * PARKING_S
+        batch, records = self.batch, self.batch.records
+        now_s, timeout_s = batch.clock.monotonic_s(), batch.budget.invocation.timeout_s
+        attempt_s = (now_s - self._started_s) / self._failed_attempts
+        attempts = len(records.keys) * batch.policies.of(error).attempts
+        needed_s = attempts * attempt_s + records.first_end * PARKING_S
         has_retries = needed_s <= MAX_WAITING_TIMEOUTS * timeout_s
-        return has_retries and budget.fits(now_s + min(MAX_SIZE_READ_S, timeout_s / 6))
+        return has_retries and batch.budget.fits(now_s + min(MAX_SIZE_READ_S, timeout_s / 6))
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet
