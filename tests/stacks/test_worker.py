@@ -245,9 +245,14 @@ def written(assembly: CloudAssembly, *reports: Stats) -> list[Datum]:
 
 
 def widgets_of(assembly: CloudAssembly) -> tuple[Widget, ...]:
-    """Those below the alarms, positioned as if the alarms were not there."""
-    alarms, *widgets = read_dashboard(assembly.folder).widgets
-    return tuple(replace(each, y=each.y - alarms.height) for each in widgets)
+    """All but the alarm panel, positioned as if it were not there."""
+    widgets = read_dashboard(assembly.folder).widgets
+    (alarms,) = (each for each in widgets if each.kind == "alarm")
+    return tuple(
+        replace(each, y=each.y - alarms.height) if each.y > alarms.y else each
+        for each in widgets
+        if each is not alarms
+    )
 
 
 @pytest.fixture(scope="module")

@@ -66,11 +66,11 @@ def test_deprecated_outcome_fields(name, value):
 
 def test_an_early_ending_is_a_warning_once_a_minute(caplog):
     app, levels = Deployment(), []
-    function = app.function(lambda record: None)
-    for wait_s in (0, 59, 1):
+    function = app.function(lambda record: app.clock.sleep_s(28))
+    for wait_s in (0, 31, 0):  # The batches end after 28, 87 and 115 seconds.
         app.clock.sleep_s(wait_s)
         with caplog.at_level("INFO"):
-            function(event_of("ab"), Context(left_ms=0))
+            function(event_of("ab"), Context(left_ms=30_000))
         levels.append(caplog.records[-1].levelname)
     assert levels == ["WARNING", "INFO", "WARNING"]
     assert set(caplog.messages) == {

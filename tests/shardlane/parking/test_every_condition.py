@@ -431,7 +431,7 @@ def parked_out_of_order(patch: pytest.MonkeyPatch) -> None:
 
 
 def any_number_may_be_quarantined(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ParkingLimits, "_recount", lambda self, *_: setattr(self, "_table_count", 0))
+    patch.setattr(ParkingLimits, "_explicit_objection", lambda *_: "")
 
 
 def an_overrun_is_left(patch: pytest.MonkeyPatch) -> None:
