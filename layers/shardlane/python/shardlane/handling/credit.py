@@ -55,10 +55,12 @@ class Credit:
             self.successes += count
             self.succeeded_s = self.now_s()
             self._failing.clear()
-            self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
+            if self._earned < MAX_BALANCE:
+                self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
             self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
-            for _ in range(min(count, len(self._retrying))):
+            while count and self._retrying:
                 _remember(self._prepaid, self._retrying.popitem()[0])
+                count -= 1
 
     def failed(self, record_id: Hashable) -> None:
         """Note a record's first failure, if a broken handler could have caused it."""
