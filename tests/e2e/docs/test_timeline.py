@@ -13,8 +13,8 @@ NOON_S = 12 * 3_600
 FIXED_S = NOON_S + 70 * MINUTE_S + 30
 BATCHES = {
     NOON_S + 20: [("alice", 1), ("bob", 2), ("bob", 3), ("carol", 4)],
-    NOON_S + 5 * MINUTE_S + 30: [("bob", 5)],
-    NOON_S + 71 * MINUTE_S + 30: [("bob", 6)],
+    NOON_S + 5 * MINUTE_S + 30: [("bob", 7)],
+    NOON_S + 71 * MINUTE_S + 30: [("bob", 8)],
 }
 REDRIVES = range(NOON_S + MINUTE_S, NOON_S + 73 * MINUTE_S, MINUTE_S)
 
@@ -35,4 +35,4 @@ def test_the_handler_is_called_at_the_documented_times():
 
     assert sorted(calls[:5]) == [("12:00:20", order) for order in (1, 2, 2, 2, 4)]
     assert calls[5:-4] == [(str(timedelta(seconds=each)), 2) for each in REDRIVES[:70]]
-    assert calls[-4:] == [("13:11:00", 2), ("13:11:00", 3), ("13:11:00", 5), ("13:11:30", 6)]
+    assert calls[-4:] == [("13:11:00", 2), ("13:11:00", 3), ("13:11:00", 7), ("13:11:30", 8)]
