@@ -41,6 +41,7 @@ STAGES = {
     "6ae4556": without_worker_settings("handler_timeout_s"),
     "0350137": without_worker_settings(),
     "566388c": without_worker_settings(),
+    "a6f8ad0": without_worker_settings(),
 }
 VERSIONED = {"AWS::Lambda::LayerVersion", "AWS::ECS::TaskDefinition"}
 """Any change to these creates a new version."""
@@ -117,6 +118,7 @@ def test_payloads_in_s3_stay_readable_and_tables_keep_their_backups(released):
         ("6ae4556", set()),
         ("0350137", set()),
         ("566388c", set()),
+        ("a6f8ad0", set()),
     ],
 )
 def test_a_single_stack_stage_replaces_at_most_its_dashboard(

@@ -56,7 +56,9 @@ def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("release", ["1c19683", "7946ff8", "6ae4556", "0350137", "566388c"])
+@pytest.mark.parametrize(
+    "release", ["1c19683", "7946ff8", "6ae4556", "0350137", "566388c", "a6f8ad0"]
+)
 def test_an_earlier_release_runs_beside_this_one(release, seed, dynamodb):
     weather = (STORM, Weather(throttle=0.01))[seed % 2]
     world = World(Random(seed), dynamodb, weather, records=10, release=release)
