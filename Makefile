@@ -7,15 +7,16 @@ INSTALLED := .venv/.installed
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test quick realtime soak lowest peers rehearse check format docs lock clean
+.PHONY: help setup demo test test-long realtime soak lowest peers rehearse check format docs lock clean
 
 help: ## List the commands
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-8s %s\n", $$1, $$2}'
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-9s %s\n", $$1, $$2}'
 
 setup: $(INSTALLED) ## Create .venv and install all dependencies
 
-# The constructs are installed as a copy, so a change to them needs another installation.
-$(INSTALLED): requirements.txt pyproject.toml lab/pyproject.toml $(wildcard stacks/constructs/*.py)
+# The version and the constructs are installed as copies, so a change needs another installation.
+COPIED := layers/shardlane/python/shardlane/__init__.py $(wildcard stacks/constructs/*.py)
+$(INSTALLED): requirements.txt pyproject.toml lab/pyproject.toml $(COPIED)
 	@$(PYTHON) tools/check_machine.py
 	@echo "Setting up .venv (once; about a minute) …"
 	@$(PYTHON) -m venv .venv
@@ -27,16 +28,19 @@ OUT ?= out/demo
 demo: setup ## Compare the four consumers on this machine: two rounds of 20 s, report in out/demo
 	@$(BIN)/shardlane-lab demo --seconds $(SECONDS) --out $(OUT)
 
-# Many tests wait for other processes, so it takes four workers to keep two cores busy.
-PYTEST := $(BIN)/python -m pytest -n 4 --dist loadscope --no-loadscope-reorder
-test: setup ## Run the test suite, and list the slowest tests
-	@$(PYTEST) --durations=25
+# Every worker imports every module, so the template tests, which start the CDK, run separately.
+# A crashed worker ends the run.
+XDIST := $(BIN)/python -m pytest --dist loadscope --no-loadscope-reorder --max-worker-restart 0
+SLOWEST := --durations 0 --durations-min 5
+test: export WITHOUT_GIT_HISTORY := 1
+test: setup ## Run the tests that are not marked `long`, and list those over five seconds
+	@$(XDIST) -m "not long" -n 3 $(SLOWEST) --ignore tests/stacks
+	@$(XDIST) -m "not long" -n 2 $(SLOWEST) tests/stacks
 
-CHANGED_STACKS = $(shell git status --porcelain stacks requirements.txt)
-LONG_TESTS := flows consumer/processes parking/test_every_condition.py histories/test_struggling_sinks.py
-quick: setup ## Run the tests of the library and its command, except the long ones
-	@$(PYTEST) -m "not slow" tests/shardlane tests/cli $(if $(CHANGED_STACKS),tests/stacks) \
-	  $(addprefix --ignore=tests/shardlane/,$(LONG_TESTS))
+# Many of these tests wait for other processes, so it takes four workers to keep two cores busy.
+PYTEST := $(XDIST) -n 4
+test-long: setup ## Run the tests that are marked `long`
+	@$(PYTEST) -m long --durations 25
 
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \

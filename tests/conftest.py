@@ -60,17 +60,6 @@ def pytest_collection():
         gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Spread the modules with slow tests over the first half of the run. They mostly wait, so the
-    cores are idle if they run together, and one that starts late delays the end."""
-    slow = dict.fromkeys(item.path for item in items if item.get_closest_marker("slow"))
-    others = dict.fromkeys(item.path for item in items if item.path not in slow)
-    place = {path: number / len(slow) / 2 for number, path in enumerate(slow)}
-    place |= {path: (number + 1) / len(others) for number, path in enumerate(others)}
-    order = {path: number for number, path in enumerate(sorted(place, key=place.get))}
-    items.sort(key=lambda item: order[item.path])
-
-
 def pytest_collection_finish() -> None:
     """Give moto the lab's faster transactions and queries, if any collected test uses it."""
     if "moto" in sys.modules:

@@ -23,6 +23,8 @@ from tests.shardlane.parking.lots import ALICE, BUCKET, CONSUMER, TABLE, parked,
 from tests.shardlane.parking.released_code import STORED, load_table
 from tests.support.releases import RELEASES, checkout
 
+pytestmark = pytest.mark.long("it runs earlier releases from the Git history")
+
 MESSAGE_ID = "s3://failed/aws/lambda/a name with spaces"
 WRITE_JOURNAL = {
     "1cff22f": """

@@ -281,7 +281,7 @@ def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(ass
         assert [each.seq for each in handled if each.key == "key-3"] == list(range(3, 96, 10))
 
 
-@pytest.mark.slow("starts the local AWS services in a process of their own")
+@pytest.mark.long("starts the local AWS services in a process of their own")
 def test_the_metrics_of_a_running_stack_come_with_their_percentiles() -> None:
     now_ms = time.time_ns() / 1e6
     embedded = {

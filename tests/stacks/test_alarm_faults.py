@@ -380,6 +380,7 @@ def test_a_shard_blocked_by_max_parked_keys_fires_an_alarm_long_before_its_retri
     assert full.goes_off("on-failure") - 1 > 7 * blocked_min
 
 
+@pytest.mark.long("it simulates whole incidents")
 def test_a_key_that_failed_for_a_day_raises_an_alarm(
     fault: Faults, capsys: pytest.CaptureFixture[str]
 ) -> None:

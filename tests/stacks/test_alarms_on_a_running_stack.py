@@ -36,7 +36,7 @@ from shardlane_lab.metric import Datum
 from tests.stacks.cloud_assembly import recorded
 from tests.stacks.conftest import Synthesized
 
-pytestmark = pytest.mark.slow("drives a whole stack, which tells of its queues every 10 s")
+pytestmark = pytest.mark.long("drives a whole stack, which tells of its queues every 10 s")
 
 SETTINGS = {
     "removal": "destroy",

@@ -10,6 +10,8 @@ from stacks import constructs as ours
 from tests.stacks.reference_app import FAN_OUT_ARN, STREAM_ARN
 from tests.stacks.test_construct_checks import imported, new_function
 
+pytestmark = pytest.mark.long("it runs a linter on synthesized templates")
+
 
 def connect(stack, **arguments):
     role = aws_iam.Role(stack, "Role", assumed_by=aws_iam.ServicePrincipal("lambda.amazonaws.com"))

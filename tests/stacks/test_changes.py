@@ -19,6 +19,8 @@ from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.conftest import KEY, Synthesized
 from tests.stacks.deployment import conflicts, lost
 
+pytestmark = pytest.mark.long("it synthesizes an app for each case")
+
 BEFORE: dict[str, Any] = {
     "policy": "stop",
     "stream_name": "orders",

@@ -25,6 +25,8 @@ from tests.stacks.test_printed_commands import resolver_of
 from tests.support.permissions import denied, granted, recording
 from tools.check_terraform import RECORDING
 
+pytestmark = pytest.mark.long("it synthesizes an app for each case")
+
 QUICK_START = ROOT / "docs/getting-started/lambda.md"
 EXAMPLE = ROOT / "examples/existing_stream"
 HANDLERS = {

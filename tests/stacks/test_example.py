@@ -19,6 +19,8 @@ from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.reference_app import KEY_ARN, STREAM_ARN
 
+pytestmark = pytest.mark.long("it synthesizes an app for each case")
+
 BOTO3 = ("boto3", "botocore", "dateutil", "jmespath", "s3transfer", "six", "urllib3")
 INVOKE = """
 import json, sys, types

@@ -23,6 +23,8 @@ from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.conftest import Synthesized
 
+pytestmark = pytest.mark.long("it synthesizes an app for each case")
+
 FUNCTIONS = sorted(path.name for path in (ROOT / "functions").iterdir() if path.is_dir())
 VARIABLES = {
     "AWS_ACCESS_KEY_ID": "local",

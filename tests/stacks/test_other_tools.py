@@ -134,6 +134,7 @@ def test_parameters_have_the_effect_of_the_construct_arguments(templates, name):
     assert actual == expected
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_stack_of_an_earlier_template_keeps_its_data_and_position(release):
     old, new = load(TEMPLATE, checkout(release)), load(TEMPLATE)

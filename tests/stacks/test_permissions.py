@@ -97,7 +97,6 @@ def create_resources(assembly, services):
     return outputs
 
 
-@pytest.mark.slow("it starts the worker twice")
 def test_the_worker_sends_only_requests_that_its_role_allows(otherwise, services, tmp_path):
     outputs = create_resources(otherwise, services)
     stream, *deployed = otherwise.resolved(container(otherwise)["Command"])

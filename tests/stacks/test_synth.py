@@ -94,7 +94,7 @@ def test_app_py_says_in_one_line_what_is_missing() -> None:
     assert done.stderr.count("\n") == 1
 
 
-@pytest.mark.slow("starts a second Python and Node.js, as the CDK command line does")
+@pytest.mark.long("starts a second Python and Node.js, as the CDK command line does")
 def test_the_command_line_gets_the_templates_that_the_tests_see(
     tmp_path: Path, dev: CloudAssembly
 ) -> None:
@@ -171,6 +171,7 @@ def _reported(folder: Path) -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.long("it runs a linter on synthesized templates")
 @pytest.mark.parametrize(
     "settings",
     [DISTINCT | {"worker": {"image": ECR_IMAGE}, "payload_bucket": True}, OTHERWISE],
@@ -186,6 +187,7 @@ def test_nothing_is_found_that_has_no_reason(tmp_path: Path, settings: dict[str,
     assert found == []
 
 
+@pytest.mark.long("it runs a linter on synthesized templates")
 def test_the_packs_look(tmp_path: Path) -> None:
     """In an app that acknowledges what ours does, but takes messages over plain HTTP."""
 
@@ -212,6 +214,7 @@ def test_every_acknowledgement_names_its_pack_and_a_reason() -> None:
         assert len(reason.split()) > 8
 
 
+@pytest.mark.long("it runs a linter on synthesized templates")
 def test_cfn_lint_finds_nothing(distinct: CloudAssembly, otherwise: CloudAssembly) -> None:
     """Also checks the CloudFormation template and the SAM example that nests it."""
     made = [path for each in (distinct, otherwise) for path in each.folder.glob("*.template.json")]

@@ -15,6 +15,8 @@ from tests.stacks.conftest import KEY, OTHERWISE
 from tests.stacks.deployment import conflicts, lost, replaced
 from tests.support.releases import RELEASES, checkout
 
+pytestmark = pytest.mark.long("it runs earlier releases from the Git history")
+
 WORKER = {"image": "public.ecr.aws/orders/worker:1", "source": "efo"}
 
 

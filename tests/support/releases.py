@@ -1,6 +1,7 @@
 """Provides the source of earlier releases, for tests that run old code against the current code."""
 
 import atexit
+import os
 import subprocess
 import tempfile
 from functools import cache
@@ -16,6 +17,8 @@ RELEASES = (*FORMATS, "0350137", "566388c", "a6f8ad0")
 
 def checkout(release):
     """Returns a folder with the files of ``release``, extracted from the Git history."""
+    if os.environ.get("WITHOUT_GIT_HISTORY"):
+        pytest.fail("`make test` must not need the Git history: mark this test as `long`")
     return Path(_extracted(release).name)
 
 

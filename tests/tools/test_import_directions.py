@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 PACKAGE, WORKER, PARKING, FUNCTIONS, CLI, LAB, STACKS, CONSTRUCTS = RULES
 
 
+@pytest.mark.long("it reads every source file, as `make check` does")
 def test_this_repository_keeps_its_rules() -> None:
     assert list(import_directions.breaches(ROOT)) == []
 

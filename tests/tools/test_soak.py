@@ -14,6 +14,7 @@ def run(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
     return soak.main()
 
 
+@pytest.mark.long("it runs a part of the soak tests")
 def test_a_share_of_a_soak_runs_and_passes(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

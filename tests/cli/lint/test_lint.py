@@ -238,6 +238,7 @@ NAMES = [
 ]
 
 
+@pytest.mark.long("it tries many generated inputs")
 @given(
     type_=st.sampled_from(
         [

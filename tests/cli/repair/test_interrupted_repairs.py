@@ -100,6 +100,7 @@ def let_the_consumer_retry(incident):
     incident.scheduled_redrive()
 
 
+@pytest.mark.long("it interrupts each command at every request")
 @pytest.mark.parametrize(
     ("error", "lot"),
     [(Killed, FUNCTION), (KeyboardInterrupt, WORKER), (StoreUnavailable, WORKER)],

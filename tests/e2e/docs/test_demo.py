@@ -14,7 +14,7 @@ READERS = {
 }
 
 
-@pytest.mark.slow("it plays both rounds in real time, each client in a process of its own")
+@pytest.mark.long("it plays both rounds in real time, each client in a process of its own")
 def test_the_demo_reaches_every_consumer_once() -> None:
     (block,) = (each for each in blocks_of(ROOT / "README.md", ROOT) if each.text == DEMO)
     printed = works(script(block), block.name)

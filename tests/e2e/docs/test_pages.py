@@ -22,7 +22,7 @@ def test_every_shell_block_says_how_it_may_be_run(block: Block) -> None:
     assert block.tag in TAGS, f"{block.name}: tag it {' or '.join(TAGS)}"
 
 
-@pytest.mark.slow("it runs what the pages tell a reader to run, whole measurements among it")
+@pytest.mark.long("it runs what the pages tell a reader to run, whole measurements among it")
 @pytest.mark.parametrize(
     "block",
     [each for each in SHELL if each.tag not in PARSED and not each.has_its_own_test],
@@ -64,7 +64,7 @@ def test_blocks_do_not_see_the_developers_account(monkeypatch):
     assert works("echo ${AWS_PROFILE:-none} $AWS_ACCESS_KEY_ID", "echo") == "none local\n"
 
 
-@pytest.mark.slow("it runs the CDK command line")
+@pytest.mark.long("it runs the CDK command line")
 def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
     (block,) = (each for each in SHELL if each.page == "README.md" and " deploy" in each.text)
     works(block.text.replace(" deploy", f" synth -q --no-notices --output {tmp_path}"), block.name)

@@ -28,6 +28,8 @@ from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of, pages
 from tests.e2e.docs.traced import Trace
 from tests.shardlane.consumer.processes.local_services import local_services
 
+pytestmark = pytest.mark.long("it executes every Python block of the manual")
+
 PYTHON = {
     str(page.relative_to(ROOT)): blocks
     for page in pages(ROOT)

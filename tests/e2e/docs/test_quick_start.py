@@ -50,7 +50,7 @@ def run_beside_the_app(project, *steps):
     return works("\n".join((*start, *steps)), QUICK_START)
 
 
-@pytest.mark.slow("it synthesizes the quick start's app and runs it on a local stack")
+@pytest.mark.long("it synthesizes the quick start's app and runs it on a local stack")
 def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
     replace_consumer(project, WITH_DASHBOARD_AND_DAILY_REDRIVES)
     replace, skip, redrive = (f"{line} --yes" for line in (REPAIRS + REDRIVE).splitlines())
@@ -73,7 +73,7 @@ def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
     assert not (project / "out/docs/env").exists(), "it would lead to a stack that is gone"
 
 
-@pytest.mark.slow("it waits for the metrics of a local stack")
+@pytest.mark.long("it waits for the metrics of a local stack")
 def test_stuck_reports_the_same_order_under_a_plain_mapping(project):
     """This is the variation that stuck-shards.md describes."""
     replace_consumer(project, PLAIN_MAPPING)

@@ -22,7 +22,7 @@ def handle(record):
 """
 
 
-@pytest.mark.slow("it runs the AWS CLI and a worker")
+@pytest.mark.long("it runs the AWS CLI and a worker")
 def test_the_worker_parks_in_the_table_that_the_page_creates(tmp_path):
     page = ROOT / "docs/getting-started/worker.md"
     create, consume = (each.text for each in blocks_of(page, ROOT) if each.tag == "aws")

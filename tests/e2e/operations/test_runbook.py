@@ -1,12 +1,9 @@
 """The runbook for many parked keys, in a small incident."""
 
-import pytest
-
 from tests.e2e.operations.runbook import STREAM_AND_TABLE, VARIABLES, rehearse, up, write_handler
 from tests.lab.aws.synthesized_app import SynthesizedApp, attribute, function, mapping, ref
 
 
-@pytest.mark.slow("it starts a local stack")
 def test_the_runbook_corrects_skips_and_redrives_three_causes(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     resources = STREAM_AND_TABLE | {

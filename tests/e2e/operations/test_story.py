@@ -14,7 +14,7 @@ import pytest
 from shardlane.parking.stores import key_hash
 from tests.e2e.operations.stage import CONSUMER, STREAM, TABLE, Stage, eventually
 
-pytestmark = pytest.mark.slow("it waits for a local stack to start and for a mapping's retries")
+pytestmark = pytest.mark.long("it waits for a local stack to start and for a mapping's retries")
 LOT = ("--table", TABLE, "--consumer", CONSUMER)
 BOB = f"sha256:{key_hash('bob')[:12]}…"
 

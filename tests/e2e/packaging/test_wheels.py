@@ -26,7 +26,7 @@ NO_CREDENTIALS = {
 }
 """A new user has no profile, Region or instance role, whatever this machine has."""
 
-pytestmark = pytest.mark.slow("builds both wheels and installs them with what they depend on")
+pytestmark = pytest.mark.long("builds both wheels and installs them with what they depend on")
 
 
 def run(*command: str | Path, folder: Path, **more: str) -> str:

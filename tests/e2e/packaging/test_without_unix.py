@@ -3,9 +3,13 @@
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of
 from tests.e2e.packaging.test_wheels import run
 from tests.shardlane.consumer.processes.local_services import local_services
+
+pytestmark = pytest.mark.long("it starts the commands in new processes")
 
 ENVIRONMENT = NO_ACCOUNT | {
     "PYTHONPATH": str(Path(__file__).with_name("without_unix")),

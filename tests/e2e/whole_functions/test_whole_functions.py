@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.whole_functions.incident import Case, check, run_all
 
-pytestmark = pytest.mark.slow("waits for three real timeouts")
+pytestmark = pytest.mark.long("waits for three real timeouts")
 
 CASES = [
     Case("transaction_per_record", "hang", enforces_timeout=False),

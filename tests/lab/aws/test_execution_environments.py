@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long("it runs local services and functions in real time")
+
 HANDLER = """
 import os, pathlib, tempfile, time
 folder = pathlib.Path(tempfile.gettempdir())

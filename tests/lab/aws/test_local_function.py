@@ -20,6 +20,8 @@ from shardlane_lab.metric import Datum, dimensions
 from tests.lab.aws.sandbox_handlers import SandboxedHandler
 from tests.lab.cli import lab_command
 
+pytestmark = pytest.mark.long("it runs local services and functions in real time")
+
 PID = "import os\ndef handler(event, context):\n    return os.getpid()\n"
 
 

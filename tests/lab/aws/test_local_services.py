@@ -20,6 +20,8 @@ from botocore.exceptions import ClientError
 from shardlane_lab.aws.services import LocalAws
 from shardlane_lab.errors import ProcessError
 
+pytestmark = pytest.mark.long("it runs local services and functions in real time")
+
 CLIENTS = 8
 
 

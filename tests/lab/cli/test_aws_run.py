@@ -22,7 +22,7 @@ from shardlane_lab.experiment.progress import Progress
 from shardlane_lab.experiment.record import Run
 from tests.stacks.cloud_assembly import CloudAssembly
 
-pytestmark = pytest.mark.slow(
+pytestmark = pytest.mark.long(
     "the whole local stack and processes of its own, and latency lines that take their way "
     "through the logs"
 )

@@ -15,7 +15,7 @@ from shardlane_lab.metric import statistic_values
 from tests.support.releases import RELEASES, checkout
 
 pytestmark = [
-    pytest.mark.slow("runs the commands of the earlier releases"),
+    pytest.mark.long("runs the commands of the earlier releases"),
     pytest.mark.filterwarnings("ignore:.* is deprecated; :DeprecationWarning"),
 ]
 

@@ -18,6 +18,8 @@ from shardlane_lab.experiment.record import read_run
 from tests.lab.cli.conftest import HERE, Reached, check_secrets
 from tests.lab.cli.lab_command import descendants, lab, running, started
 
+pytestmark = pytest.mark.long("it starts the commands in new processes")
+
 
 def until(holds: Callable[[], bool], what: str, within_s: float = 60) -> None:
     """Polls a state of another process; fails with ``what`` if it does not come."""

@@ -16,6 +16,8 @@ from shardlane_lab.aws.services import local_client
 from tests.lab.cli.conftest import HERE, Reached, check_secrets
 from tests.lab.cli.lab_command import ROOT, lab, started
 
+pytestmark = pytest.mark.long("it starts the commands in new processes")
+
 EVENT = ROOT / "tests" / "events" / "efo.json"
 
 

@@ -21,6 +21,8 @@ from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.metric import dimensions, percentile
 from shardlane_lab.virtual_time import run_virtual
 
+pytestmark = pytest.mark.long("it simulates whole experiments")
+
 SECONDS = 12.0
 """Of sending, in virtual time."""
 VARIANTS = [

@@ -10,6 +10,8 @@ from shardlane_lab.incidents.play import CONSUMERS
 from shardlane_lab.incidents.simulation import Simulation
 from shardlane_lab.incidents.struggling import SINK_INCIDENTS
 
+pytestmark = pytest.mark.long("it simulates whole incidents")
+
 
 def test_an_incident_is_played_against_all_three_consumers(monkeypatch, tmp_path, capsys):
     monkeypatch.setitem(scenarios.INCIDENTS, "tenant-down", scenarios.tenant_down(40))

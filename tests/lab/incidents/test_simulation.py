@@ -1,9 +1,13 @@
 from dataclasses import replace
 
+import pytest
+
 from shardlane_lab.incidents import scenarios
 from shardlane_lab.incidents.large import LARGE_INCIDENTS
 from shardlane_lab.incidents.play import CONSUMERS, play, play_large
 from shardlane_lab.incidents.simulation import Consumer, Simulation
+
+pytestmark = pytest.mark.long("it simulates whole incidents")
 
 POWERTOOLS = CONSUMERS["Powertools"]
 

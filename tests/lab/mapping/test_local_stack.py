@@ -29,6 +29,8 @@ from tests.lab.aws.synthesized_app import (
     stream,
 )
 
+pytestmark = pytest.mark.long("it runs local services and functions in real time")
+
 HANDLER = """
 import base64, json, os, time
 import boto3

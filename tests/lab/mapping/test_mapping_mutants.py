@@ -11,6 +11,8 @@ import pytest
 
 from tests.lab.mapping.mutation import Change, fresh_processes, run_tests
 
+pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
+
 HERE = Path(__file__).parent
 REFUSED_END = 'except InvocationRefused as refusal:\n                log.debug("'
 REFUSED_END_TEST = (

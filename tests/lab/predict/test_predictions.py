@@ -22,6 +22,8 @@ from shardlane_lab.predict.prices import read_prices
 from shardlane_lab.predict.question import Question
 from shardlane_lab.virtual_time import run_virtual
 
+pytestmark = pytest.mark.long("it simulates whole experiments")
+
 Said = pytest.CaptureFixture[str]
 
 
@@ -47,7 +49,6 @@ def test_a_wrong_model_misses_its_bounds(capsys: Said, monkeypatch: pytest.Monke
     assert {cell["label"] for cell in found["cells"] if not cell["holds"]} >= {"all readers"}
 
 
-@pytest.mark.slow("a round of ten minutes of the product's own code")
 def test_the_model_and_the_products_own_code_find_the_same() -> None:
     """Two programs of one mechanism; the retry quota drains in the seventh minute."""
     chosen = experiment_file.load(experiment_file.find("round-2"))

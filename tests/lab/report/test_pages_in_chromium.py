@@ -23,7 +23,7 @@ pytestmark = [
         CHROMIUM is None,
         reason="no Chromium on the PATH (chromium, chromium-browser, google-chrome or chrome)",
     ),
-    pytest.mark.slow("starts a browser"),
+    pytest.mark.long("starts a browser"),
 ]
 
 WIDTHS = (390, 1440)

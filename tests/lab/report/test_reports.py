@@ -24,6 +24,8 @@ from tests.lab.report.poison_by_hand import poison_by_hand
 from tests.lab.report.samples_by_hand import FAN_OUT, POLLER, STANDARD, record, sample
 from tests.lab.report.seeded_run import seeded_run
 
+pytestmark = pytest.mark.long("it draws whole reports")
+
 GOLDEN = Path(__file__).with_name("report.html")
 """Without what is drawn. To write it anew after a wanted change, delete it and run this file."""
 HEADLINE = r"Median latency: \d+ ms with Lambda fan-out, [\d.]+ s with Lambda polling"

@@ -15,7 +15,7 @@ from shardlane_lab.verify.checks import ASSUMPTIONS, ONLY_AWS, ONLY_FULL
 from shardlane_lab.verify.report import PASSED, report, statuses
 from tests.lab.verify.runs import NAME, run, synthesized
 
-pytestmark = pytest.mark.slow("four functions run into real timeouts and retry delays")
+pytestmark = pytest.mark.long("four functions run into real timeouts and retry delays")
 
 
 @pytest.fixture(scope="module")

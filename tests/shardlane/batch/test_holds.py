@@ -194,6 +194,7 @@ def hold_as_a_redrive(function):
     assert function.store.acquire(key, "0a1b", 0, 10**15)
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize("release", [None, "current", "6ae4556"])
 def test_unkeyed_record_holds_a_key_that_an_earlier_batch_parked(release, monkeypatch):
     monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
@@ -335,6 +336,7 @@ def test_repeated_release_does_not_end_the_hold_of_a_redrive():
     assert function.store.key(CONSUMER, key.key_hash).holder == "0a1b"
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 def test_release_04_respects_the_hold_and_its_own_is_not_taken(monkeypatch):
     monkeypatch.setenv("AWS_DEFAULT_REGION", "eu-west-1")
     with dynamodb_store() as store:

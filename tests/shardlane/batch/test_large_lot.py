@@ -105,6 +105,7 @@ def run_of(size, prefix="bad"):
 # --- the limit of 2,000 keys ----------------------------------------------------------------------
 
 
+@pytest.mark.long("it simulates whole incidents")
 @pytest.mark.parametrize("is_warm", [False, True])
 def test_many_processes_together_stop_at_the_limit(is_warm):
     stream = Stream()
@@ -319,6 +320,7 @@ def test_slow_calls_and_a_short_timeout_keep_the_bound(small_limit, call_s):
     assert stream.parked == SMALL_LIMIT + 13
 
 
+@pytest.mark.long("it simulates whole incidents")
 @pytest.mark.parametrize("number", [1, None])
 def test_an_aggregate_waits_once_for_both_limits(small_limit, number):
     stream = Stream().fill(SMALL_LIMIT)

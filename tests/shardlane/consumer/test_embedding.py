@@ -20,6 +20,8 @@ from shardlane_cli.consume.status_server import status_server
 from tests.shardlane.consumer.realtime import TIMEOUT_S, Stream, running
 from tests.shardlane.consumer.sim.stage import SharedMemoryStore
 
+pytestmark = pytest.mark.long("it runs workers in real time")
+
 
 @pytest.mark.parametrize("batches", [False, True])
 @pytest.mark.parametrize("cancels", [False, True])

@@ -191,6 +191,7 @@ async def consume(checker, threads, parks):
                 await subscription.redrive([each.key for each in store.keys("stress")])
 
 
+@pytest.mark.long("it runs real threads under load")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_threads_keep_order_lose_nothing_and_checkpoint_only_settled_records(seed, caplog):
     caplog.set_level(logging.CRITICAL, "shardlane")

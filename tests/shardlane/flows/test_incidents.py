@@ -20,6 +20,8 @@ from shardlane_lab.incidents.play import play
 from shardlane_lab.incidents.simulation import CONSUMER, Consumer, Simulation
 from tests.support.entries import entry
 
+pytestmark = pytest.mark.long("it simulates whole incidents")
+
 FULL = os.environ.get("FULL_INCIDENTS") == "1"
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
 

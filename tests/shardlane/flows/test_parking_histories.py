@@ -55,6 +55,7 @@ def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
         assert steps[step], f"no history includes {step}"
 
 
+@pytest.mark.long("it runs earlier releases from the Git history")
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
     "release", ["1c19683", "7946ff8", "6ae4556", "0350137", "566388c", "a6f8ad0"]
@@ -80,6 +81,7 @@ def test_in_a_calm_every_record_is_handled_once(seed: int) -> None:
     assert history(seed, CALM) == []
 
 
+@pytest.mark.long("it runs many seeded histories")
 @pytest.mark.parametrize("weather", [STORM, FIRE], ids=["storm", "fire"])
 @pytest.mark.parametrize("seed", range(2))
 def test_on_a_dynamodb_table_no_promise_is_broken(
@@ -117,6 +119,7 @@ class ParksBehindNoGate(MemoryParkingStore):
         return answer
 
 
+@pytest.mark.long("it repeats other tests with each planted fault")
 @pytest.mark.parametrize(
     ("store", "weather"),
     [

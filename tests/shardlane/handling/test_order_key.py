@@ -27,6 +27,7 @@ SPELLINGS = {
 }
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize("text", SPELLINGS)
 def test_equal_values_have_one_name_and_keep_their_released_name(text):
     for value in SPELLINGS[text]:

@@ -18,6 +18,8 @@ from tests.shardlane.histories.compare import (
 )
 from tests.shardlane.histories.history import drawn
 
+pytestmark = pytest.mark.long("it runs many seeded histories")
+
 SEEDS = range(15)
 
 

@@ -38,6 +38,7 @@ def test_random_histories_keep_the_contract(first: int) -> None:
         assert breach is None, breach
 
 
+@pytest.mark.long("it runs many seeded histories")
 @pytest.mark.parametrize("seed", range(40))
 def test_the_shard_advances_within_ten_retries_despite_slow_calls_and_defects(seed):
     played = play(demanding(seed))

@@ -11,6 +11,8 @@ from tests.shardlane.histories.history import drawn
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import play
 
+pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
+
 MOST_SEEDS = 150
 
 

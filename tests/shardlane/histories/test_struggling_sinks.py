@@ -13,6 +13,8 @@ from shardlane_lab.incidents.struggling import SINK_INCIDENTS, SinkIncident
 from tests.shardlane.histories.sink_consumers import play_kcl, play_worker
 from tests.shardlane.histories.sinks import drawn, misses, shared
 
+pytestmark = pytest.mark.long("it simulates whole incidents")
+
 
 @pytest.fixture(autouse=True)
 def quiet(caplog):

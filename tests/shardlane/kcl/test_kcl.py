@@ -308,6 +308,7 @@ def test_hundreds_of_failing_keys_do_not_block_healthy_ones(incident, error):
     assert sorted(map(int, incident.seen)) == list(range(1_000))
 
 
+@pytest.mark.long("it simulates whole incidents")
 def test_an_outage_of_an_hour_parks_few_keys_and_recovers(incident):
     def handle(record):
         if incident.clock.now_s < 1_000 + 3_600:

@@ -32,6 +32,8 @@ from tests.shardlane.parking.lots import parked, parked_key
 from tests.shardlane.parking.redrive import test_recovery as recovery
 from tests.shardlane.parking.redrive import test_redrive as in_a_redrive
 
+pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
+
 Change = Callable[[dict[str, Any]], Any]
 TRUE, FALSE = "attribute_not_exists(nothing)", "attribute_exists(nothing)"
 

@@ -93,6 +93,7 @@ def test_markers_hide_neither_keys_nor_markers(notes, count):
     assert found.count == count or (count > 50 and found.count is None)
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 def test_store_without_notes_keeps_working():
     store = released("7946ff8", "parking.stores").MemoryParkingStore()
     store.park_first(parked_key(), parked(0))
@@ -103,6 +104,7 @@ def test_store_without_notes_keeps_working():
     lot.delete_note("shard")
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize(("release", "notes"), [("1cff22f", 2), ("1c19683", 2), ("7946ff8", 101)])
 def test_earlier_release_works_beside_markers(dynamodb, release, notes):
     dynamodb.park_first(parked_key(), parked(0))

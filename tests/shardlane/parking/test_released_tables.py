@@ -69,6 +69,7 @@ def old_function(request, dynamodb):
     )
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 def test_the_previous_release_redrives_what_the_current_one_parked(old_function, dynamodb):
     payloads, seen = [b"bad", b"x" * 800_000, b"one", b"same place, other payload"], []
     billing = Billing(dynamodb, broken)
@@ -82,6 +83,7 @@ def test_the_previous_release_redrives_what_the_current_one_parked(old_function,
     assert not {"gate", "lot", "part"} & set(items(dynamodb))
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 def test_a_replay_across_releases_is_parked_once(old_function, dynamodb):
     event = {"Records": [entry(0, "alice", b"bad"), entry(1, "alice", b"x" * 400_000)]}
     old_function(broken)(event)
@@ -89,6 +91,7 @@ def test_a_replay_across_releases_is_parked_once(old_function, dynamodb):
     assert dynamodb.depth(CONSUMER, ALICE) == 2
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 def test_a_redrive_of_the_previous_release_excludes_a_replacement(old_function, dynamodb):
     Billing(dynamodb, broken).invoke({"Records": [entry(0, "alice")]})
     (head,), results = dynamodb.parked(CONSUMER, ALICE), []
@@ -103,6 +106,7 @@ def marked(position, holder="old"):
     return {"Records": [old.marked(entry(position, "alice"), marker)]}
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize("decorated", [False, True])
 @pytest.mark.parametrize(("handler", "result"), [(None, "HANDLED"), (broken, "FAILED")])
 def test_the_first_releases_redrive_command_is_served(handler, result, decorated):
@@ -118,6 +122,7 @@ def test_the_first_releases_redrive_command_is_served(handler, result, decorated
     assert store.depth(CONSUMER, ALICE) == 2  # The command deletes the record.
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize(
     ("position", "holder", "until_ms"), [(0, "other", 10**13), (0, "old", 1), (1, "old", 10**13)]
 )

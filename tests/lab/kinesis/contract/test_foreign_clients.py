@@ -24,6 +24,8 @@ from shardlane_lab.virtual_time import EPOCH_MS
 from tests.lab.kinesis.contract.service import SHARD_0, STREAM
 from tests.lab.kinesis.contract.through_boto3 import LoopThread
 
+pytestmark = pytest.mark.long("it runs third-party clients in processes of their own")
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
 PATIENCE_S = 60
@@ -183,7 +185,6 @@ def aws(served: Running, *arguments: str) -> Any:
     return json.loads(done.stdout) if done.stdout else None
 
 
-@pytest.mark.slow("the AWS CLI takes its time to start, four times")
 def test_the_aws_cli_creates_puts_and_gets(served: Running) -> None:
     aws(served, "create-stream", "--stream-name", STREAM, "--shard-count", "1")
     put = ("put-record", "--stream-name", STREAM, "--partition-key", "k", "--data", "aGk=")
@@ -246,7 +247,6 @@ def reads_across_a_split(served: Running, *command: str | Path) -> list[str]:
 EVERY_RECORD = {f"r{number}" for number in range(60)}
 
 
-@pytest.mark.slow("an interpreter with aiobotocore starts, and its shards take turns every second")
 def test_async_kinesis_reads_every_record_across_a_split(served_in_real_time: Running) -> None:
     """The split is there when the reader starts: it looks for new shards once a minute only."""
     served = served_in_real_time
@@ -277,7 +277,6 @@ def dynamodb() -> Iterator[str]:
         process.communicate()  # closes its input, which ends it
 
 
-@pytest.mark.slow("the reader waits 5 s for its lease table and discovers children by its timers")
 @pytest.mark.parametrize("mode", ["polling", "fan-out"])
 def test_lifion_reads_every_record_across_a_split(
     served_in_real_time: Running, dynamodb: str, mode: str

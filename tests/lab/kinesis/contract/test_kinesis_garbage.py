@@ -95,7 +95,7 @@ def fuzz_round(threads: LoopThread, garbage: Garbage, seed: int) -> list[int]:
     return statuses
 
 
-@pytest.mark.slow("some seconds of fuzzing")
+@pytest.mark.long("some seconds of fuzzing")
 def test_calls_that_make_no_sense_get_the_services_error(threads: LoopThread) -> None:
     seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
     garbage, statuses = Garbage(seed), list[int]()
@@ -149,7 +149,7 @@ async def fuzz_bytes(seed: int, seconds: float, caplog: pytest.LogCaptureFixture
     return sent
 
 
-@pytest.mark.slow("a share of the fuzzing")
+@pytest.mark.long("a share of the fuzzing")
 def test_bytes_that_are_no_http_end_the_connection(caplog: pytest.LogCaptureFixture) -> None:
     seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
     assert asyncio.run(fuzz_bytes(seed, SECONDS * 0.25, caplog)) > 100

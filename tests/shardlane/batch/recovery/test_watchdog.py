@@ -4,7 +4,11 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from shardlane.batch.deadline.watchdog import EXIT_STATUS
+
+pytestmark = pytest.mark.long("it waits for real timeouts")
 
 FUNCTION = """
 import asyncio, re, sys, time, types

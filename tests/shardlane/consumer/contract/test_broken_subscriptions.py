@@ -23,6 +23,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.long("it waits for real reconnections")
 @pytest.mark.parametrize("over_http", [True, False], ids=["boto3", "virtual"])
 @pytest.mark.parametrize("name", FAULTS)
 def test_it_subscribes_again_after_the_last_record_that_was_delivered(

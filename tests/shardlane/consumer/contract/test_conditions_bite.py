@@ -19,6 +19,8 @@ from tests.shardlane.consumer.contract import test_lease_store_contract as contr
 from tests.shardlane.consumer.contract.lease_tables import LeaseTables
 from tests.shardlane.consumer.contract.test_lease_store_contract import Leases
 
+pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
+
 
 @dataclass(frozen=True)
 class Condition:

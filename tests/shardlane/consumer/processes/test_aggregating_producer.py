@@ -17,6 +17,8 @@ from shardlane.consumer import Bounds
 from shardlane_lab.experiment.process import local_environment
 from tests.shardlane.consumer.processes.local_services import local_services
 
+pytestmark = pytest.mark.long("it runs workers in real time")
+
 RECORDS = int(os.environ.get("AGGREGATED_RECORDS", "6000"))
 IS_SOAK = RECORDS >= 2_000_000
 SETTINGS = """

@@ -19,6 +19,8 @@ from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess
 from tests.shardlane.consumer.processes.local_services import LocalServices, local_services
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 
+pytestmark = pytest.mark.long("it runs workers in real time")
+
 
 @pytest.fixture(scope="module")
 def silent_services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServices]:

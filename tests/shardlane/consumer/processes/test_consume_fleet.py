@@ -18,6 +18,8 @@ from tests.shardlane.consumer.processes.consumer_process import (
 from tests.shardlane.consumer.processes.local_services import LocalServices
 from tests.shardlane.consumer.processes.steady_producer import SteadyProducer
 
+pytestmark = pytest.mark.long("it runs workers in real time")
+
 SHARED = ("--start", "horizon", "--workers", "8", "--by-key")
 SLACK_S = 7
 """For a busy machine. ``sim/test_lease_scenarios.py`` asserts the same limits without it."""
@@ -43,7 +45,6 @@ def until_even(services: LocalServices, table: str, consumer: ConsumerProcess, m
     consumer.until(lambda: bool(services.owners(table)) and is_even(), "even load")
 
 
-@pytest.mark.slow(reason="a lease has to run out, which takes ten seconds of real time")
 def test_a_kill_a_split_and_a_merge_lose_nothing_and_keep_every_order(
     services: LocalServices, start: StartConsumer
 ) -> None:
@@ -100,7 +101,6 @@ def _taken_over(others: list[ConsumerProcess], shards: set[str], since_s: float)
     ]
 
 
-@pytest.mark.slow(reason="two processes start, read, and hand a lease over in real time")
 @pytest.mark.parametrize(
     ("source", "most_s"), [("polling", 2.0), ("efo:app", 7.0)], ids=["polling", "fan-out"]
 )

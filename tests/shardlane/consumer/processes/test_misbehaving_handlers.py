@@ -8,6 +8,8 @@ import pytest
 
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 
+pytestmark = pytest.mark.long("it runs workers in real time")
+
 MODULE = "tests.shardlane.consumer.processes.misbehaving"
 
 

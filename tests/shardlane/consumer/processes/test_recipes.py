@@ -9,10 +9,13 @@ import time
 from contextlib import closing, contextmanager
 
 import httpx
+import pytest
 
 from shardlane_lab.experiment.process import local_environment
 from tests.e2e.docs.blocks import ROOT, blocks_of
 from tests.shardlane.consumer.processes.consumer_process import PATIENCE_S
+
+pytestmark = pytest.mark.long("it runs workers in real time")
 
 BLOCKS = [each.text for each in blocks_of(ROOT / "docs/guides/worker.md", ROOT)]
 (FASTAPI,) = (text for text in BLOCKS if "from fastapi" in text)

@@ -9,6 +9,8 @@ from tests.shardlane.consumer.sim.history import basic, busy
 from tests.shardlane.consumer.sim.world import play
 from tests.support.shrink import shrunk
 
+pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
+
 MOST_SEEDS = 250
 FOUND_BY = {
     "a_child_needs_one_parent": 6,

@@ -107,6 +107,7 @@ def test_stops_and_handovers_repeat_no_record():
     play(scene, shards=4)
 
 
+@pytest.mark.long("it simulates whole incidents")
 @pytest.mark.parametrize("rejects", [False, True])
 @pytest.mark.parametrize("backlog", [0, 3_000])
 async def test_an_outage_costs_one_call_per_worker_and_backoff(

@@ -9,6 +9,8 @@ from collections import defaultdict
 from random import Random
 from unittest.mock import patch
 
+import pytest
+
 from shardlane import FailurePolicy, ParkingLot
 from shardlane.consumer import by_key, workers
 from shardlane.consumer.leases import Unknown
@@ -21,6 +23,8 @@ from tests.shardlane.consumer.sim.conflicts import (
     lockstep_threads,
 )
 from tests.shardlane.consumer.sim.stage import SharedTable, play
+
+pytestmark = pytest.mark.long("it runs many seeded histories")
 
 KEYS = 1000
 

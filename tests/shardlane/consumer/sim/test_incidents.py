@@ -21,6 +21,8 @@ from shardlane.parking.stores import MemoryParkingStore, key_hash
 from shardlane_lab.virtual_time import wall_ms
 from tests.support.packed import packed
 
+pytestmark = pytest.mark.long("it simulates whole incidents")
+
 FULL = os.environ.get("FULL_INCIDENTS") == "1"
 
 

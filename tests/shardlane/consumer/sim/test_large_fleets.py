@@ -113,6 +113,7 @@ def start_released(stage, handler, name):
     return subscription
 
 
+@pytest.mark.long("it runs an earlier release from the Git history")
 @pytest.mark.parametrize("releases", ["old new new new", "new old new old", "old old new new"])
 def test_workers_of_two_releases_share_a_backlog_evenly_and_without_repeats(releases):
     async def scene(stage):

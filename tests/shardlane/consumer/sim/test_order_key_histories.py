@@ -18,6 +18,8 @@ from shardlane.parking.stores import MemoryParkingStore
 from tests.support.ledger import Ledger
 from tests.support.packed import packed
 
+pytestmark = pytest.mark.long("it runs many seeded histories")
+
 
 def entity_of(record):
     return record.text().partition("/")[0]

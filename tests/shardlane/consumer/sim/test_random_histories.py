@@ -25,6 +25,7 @@ def test_random_histories_keep_the_contract(first: int) -> None:
         assert played(seed).breach is None, breach_of(drawn(seed))
 
 
+@pytest.mark.long("it runs many seeded histories")
 @pytest.mark.parametrize("seed", [3, 5])
 def test_a_fleet_that_starts_on_large_records_keeps_the_contract_and_becomes_even(seed):
     breach = breach_of(large_fleet(seed))
@@ -49,6 +50,7 @@ def test_the_same_seed_plays_the_same_history() -> None:
     assert play(drawn(7)) == played(7)
 
 
+@pytest.mark.long("it runs many seeded histories")
 def test_histories_have_a_bit_of_everything() -> None:
     """Else the others would say little."""
     histories = [drawn(seed) for seed in range(SEEDS)]
