@@ -302,6 +302,20 @@ def test_a_bulk_handler_waits_with_a_large_aggregate_or_a_short_timeout(
     assert stream.parked == SMALL_LIMIT
 
 
+@pytest.mark.parametrize(("bulk_size", "call_s"), [(100, 0.05), (None, 0.1)])
+def test_a_large_batch_waits_after_a_short_run(small_limit, bulk_size, call_s):
+    class Broken(Stream):
+        def handle(self, given):
+            self.clock.now_s += call_s
+            raise ValueError("broken")
+
+    stream, entries, first = Broken().fill(SMALL_LIMIT), run_of(1_000), 0
+    function = stream.environment(bulk_size=bulk_size)
+    for _ in range(3):
+        first = stream.deliver(function, entries[first:], timeout_s=10)
+    assert (first, stream.parked) == (10, SMALL_LIMIT + 10)
+
+
 def test_the_groups_of_one_invocation_count_as_one_delivery(small_limit):
     stream = Stream().fill(SMALL_LIMIT)
     processor, entries, context = stream.processor(), run_of(11 * 25), Context()

@@ -173,11 +173,13 @@ class BatchParking:
         return Blocker(start, is_first=False, has_time=self._has_time_to_wait(error))
 
     def _has_time_to_wait(self, error: Exception) -> bool:
-        """A wait adds to the deliveries of an aggregate, or of a batch that returns as a whole."""
+        """A wait adds to the deliveries that the blocking Kinesis record needs. If the function
+        raises instead of reporting, the whole batch returns, which its parked records reveal."""
         batch, records = self.batch, self.batch.records
         now_s, timeout_s = batch.clock.monotonic_s(), batch.budget.invocation.timeout_s
         attempt_s = (now_s - self._started_s) / self._failed_attempts
-        attempts = len(records.keys) * batch.policies.of(error).attempts
+        blocking = len(records.keys) if batch.settlement.has_replays else records.first_end
+        attempts = blocking * batch.policies.of(error).attempts
         needed_s = attempts * attempt_s + records.first_end * PARKING_S
         has_retries = needed_s <= MAX_WAITING_TIMEOUTS * timeout_s
         return has_retries and batch.budget.fits(now_s + min(MAX_SIZE_READ_S, timeout_s / 6))
