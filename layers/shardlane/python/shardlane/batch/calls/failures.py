@@ -30,6 +30,8 @@ class Failures:
         self.parking = parking
         self._extra_attempts = extra_attempts
         self._on_outage_parking = on_outage_parking
+        self._first_failed: int | None = None
+        """Only matters to a single worker, so threads need no lock."""
 
     def fail(self, errors: Mapping[int, Exception], ran_s: float) -> None:
         """Apply the policy to a record that failed alone, or to those that a call has named."""
@@ -39,6 +41,7 @@ class Failures:
             for index, (position, error) in enumerate(errors.items())
         }
         may_stop = any(batch.policies.of(error).action is Action.STOP for error in errors.values())
+        may_stop = may_stop or self._may_be_refused_again(min(errors))
         batch.record_failure(verdicts, ran_s, may_stop=may_stop)
 
     def fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
@@ -87,6 +90,15 @@ class Failures:
         if is_parked_in_outage:
             self._on_outage_parking()
         return verdict
+
+    def _may_be_refused_again(self, position: int) -> bool:
+        """Whether a full lot may have refused this record in the previous delivery. Such a record
+        is the first that fails, and it is, or is a part of, the first Kinesis record."""
+        if self._first_failed is None:
+            self._first_failed = position
+        lot = self.batch.policies.lot
+        has_limit = lot is not None and lot.max_parked_keys is not None
+        return has_limit and position == self._first_failed < self.batch.records.first_end
 
     def _extra_attempt(self, error: Exception, attempts: Attempts, ran_s: float) -> Verdict | None:
         """The attempts of all deliveries must fit into one timeout, so the shard still advances."""
