@@ -1,7 +1,6 @@
 """The CloudFormation template, the SAM example and the Terraform module match the construct."""
 
 import json
-import os
 import re
 from datetime import datetime
 
@@ -12,12 +11,12 @@ from shardlane_cli.main import main
 from shardlane_lab.aws.assembly import Stack
 from shardlane_lab.aws.intrinsics import Resolver
 from stacks.synth import ROOT
-from tests.stacks import reference_app as app
-from tests.stacks import snippet
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.test_construct_checks import warnings_of
 from tests.support.releases import RELEASES, checkout
 from tools.check_terraform import RECORDING, VARIANTS, source_digest
+from tools.template import generator
+from tools.template import reference_app as app
 
 TEMPLATE = "docs/snippet/keyed-consumer.yaml"
 SAM = "examples/sam/template.yaml"
@@ -103,10 +102,8 @@ def permissions(policy):
 
 
 def test_the_template_is_generated_from_the_construct(templates):
-    """After an intended change, run this test with UPDATE_SNAPSHOTS=1."""
-    text = snippet.generate(templates["polled"], templates["pushed"])
-    if os.environ.get("UPDATE_SNAPSHOTS"):
-        (ROOT / TEMPLATE).write_text(text, encoding="utf-8")
+    """After an intended change, run `make format`."""
+    text = generator.generate(templates["polled"], templates["pushed"])
     assert (ROOT / TEMPLATE).read_text("utf-8") == text
     assert not re.search(rf"billing|\bmy-|{app.ACCOUNT}|{app.REGION}", text)
     assert len(text) < 51_200, "a larger template must be uploaded to S3"
@@ -115,7 +112,7 @@ def test_the_template_is_generated_from_the_construct(templates):
 
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_parameters_have_the_effect_of_the_construct_arguments(templates, name):
-    expected = deployed(name, snippet.renamed(templates[name]))
+    expected = deployed(name, generator.renamed(templates[name]))
     actual = deployed(name, load(TEMPLATE), **REQUIRED | PARAMETERS[name])
     expected["Mapping"]["Enabled"] = json.dumps(expected["Mapping"].get("Enabled", True))
     dead = expected.get("Alarmsdead", {})
@@ -219,7 +216,7 @@ def both(request, templates):
     assert recording["source_digest"] == source_digest(), (
         "the Terraform module has changed: run `python tools/check_terraform.py --update`"
     )
-    template = snippet.renamed(templates[name])
+    template = generator.renamed(templates[name])
     template["Resources"]["Environment"] = {"Properties": template["Metadata"]["Environment"]}
     module = recording["modules"][name] | {"environment": recording["environments"][name]}
     return deployed(name, template), module

@@ -12,9 +12,9 @@ from shardlane_lab.aws.assembly import Stack
 from shardlane_lab.aws.intrinsics import Resolver
 from tests.e2e.docs.blocks import ROOT
 from tests.e2e.docs.commands import check
-from tests.stacks.reference_app import ACCOUNT, FUNCTION, REGION
 from tests.stacks.test_other_tools import REQUIRED, TEMPLATE, deployed, load
 from tools.check_terraform import RECORDING
+from tools.template.reference_app import ACCOUNT, FUNCTION, REGION
 
 COMMAND = re.compile(r"`(shardlane(?:-lab)? [^`]+)`")
 SOURCES = ("layers/shardlane", "cli", "lab/shardlane_lab", "stacks", "functions")

@@ -1,4 +1,5 @@
-# The stacks of ../reference_app.py. tools/check_terraform.py records their plan in planned.json.
+# The stacks of tools/template/reference_app.py.
+# tools/check_terraform.py records their plan in planned.json.
 
 locals {
   stream_arn  = "arn:aws:kinesis:us-east-1:123456789012:stream/my-stream"
