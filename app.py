@@ -1,41 +1,35 @@
-"""The CDK application. ``npx aws-cdk@latest deploy --all`` runs this file."""
+"""The CDK app. ``npx aws-cdk@latest deploy`` runs this file."""
 
-from __future__ import annotations
-
-import importlib.util
-import os
-import sys
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
+from stacks import startup
+
+if __name__ == "__main__":
+    startup.prepare()  # The imports below need the project's environment and Node.js.
+
+from aws_cdk import App
+
+from stacks import compat
+from stacks.acknowledged import acknowledge
+from stacks.config_file import ROOT, default_context
+from stacks.order_latency_stack import OrderLatencyStack
+from stacks.stage import select_stage
 
 
-def main() -> None:
-    _use_environment_with_the_cdk()
-    # In a clone, deploy its source even if another copy of shardlane is installed.
-    sys.path.insert(0, str(HERE / "layers" / "shardlane" / "python"))
-    from stacks.errors import ConfigFileError, NodeError, SettingsError, SynthesisError
-    from stacks.synth import synthesize
-
-    try:
-        synthesize(Path(os.environ.get("CDK_OUTDIR", HERE / "cdk.out")))
-    except ConfigFileError as error:
-        sys.stderr.write(f"error: {error}\n")
-        sys.exit(2)
-    except (NodeError, SettingsError, SynthesisError) as error:
-        sys.exit(f"error: {error}")
-
-
-def _use_environment_with_the_cdk() -> None:
-    """``cdk.json`` names plain ``python3``: right in an activated environment, and otherwise this
-    file starts over in the project's own."""
-    if importlib.util.find_spec("aws_cdk"):
-        return
-    python = HERE / ".venv" / "bin" / "python"
-    if not python.exists() or Path(sys.prefix) == python.parent.parent:
-        sys.exit("error: aws-cdk-lib is not installed: run `make setup`")
-    os.execv(python, [str(python), *sys.argv])
+def build(app: App, sources: Path = ROOT) -> None:
+    """Adds the stage that ``-c stage=NAME`` selects from ``cdk.json``. The tests also call this."""
+    stage = select_stage(app, sources)
+    if stage.settings.layout == "four-stacks":
+        stack = compat.add_four_stacks(app, stage)
+    else:
+        stack = OrderLatencyStack(app, stage.prefix, stage=stage)
+    stage.warn_of_unused_context(stack)
+    stage.add_tags(app)
+    acknowledge(app)
 
 
 if __name__ == "__main__":
-    main()
+    with startup.exit_on_error():
+        app = App(context=default_context(), outdir=startup.outdir(), analytics_reporting=False)
+        build(app)
+        app.synth()

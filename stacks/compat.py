@@ -7,85 +7,114 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, cast
 
 from aws_cdk import App, CfnResource, Stack
 
-from stacks.constructs import ConsumerAlarms, KeyedConsumer, MappingProps, StreamAlarms
+from stacks.constructs import ConsumerAlarms, KeyedConsumer, StreamAlarms
 from stacks.constructs.alarms import WorkerAlarms
+from stacks.dashboard import StageDashboard
+from stacks.functions import (
+    MAX_FUNCTION_NAME,
+    FunctionNames,
+    add_latency_consumer,
+    add_load_function,
+)
 from stacks.settings import StageSettings, stage_settings
-from stacks.stage import MAX_FUNCTION_NAME, StageBuilder
+from stacks.shared import SharedResources
+from stacks.stage import StageConfig
 from stacks.stream import OrderStream
+from stacks.worker import Worker
 
 AT_STACK_LEVEL = "Default"
 """The CDK leaves this construct ID out of logical IDs."""
 LATEST_REASON = "A latency measurement must not include records from before the mapping existed."
 
 
-class FourStacks(StageBuilder):
-    def __init__(self, app: App, stage: str, settings: StageSettings, sources: Path) -> None:
-        given = settings.model_dump(exclude_unset=True, exclude_none=True)
-        defaults = {stage: _former_defaults(stage, settings)}
-        super().__init__(app, stage, stage_settings(stage, defaults, given), sources)
+def add_four_stacks(app: App, stage: StageConfig) -> Stack:
+    """Adds the stacks, and returns the one that contains the functions."""
+    given = stage.settings.model_dump(exclude_unset=True, exclude_none=True)
+    defaults = {stage.name: _former_defaults(stage.name, stage.settings)}
+    settings = stage_settings(stage.name, defaults, given)
+    stage = replace(stage, settings=settings)
 
-    def build(self) -> Stack:
-        settings = self._settings
-        stack = self._new_stack("stream", "the stream and its consumers")
-        orders = OrderStream(stack, AT_STACK_LEVEL, settings, key=self._key, removal=self._removal)
-        consumers = self._consumers(orders, alarms=None)
-        for consumer in consumers.values():
-            if consumer.props.starting_position == "LATEST":  # read by `shardlane lint`
-                mapping = cast(CfnResource, consumer.mapping.node.default_child)
-                mapping.add_metadata("shardlane", {"acknowledged": {"latest": LATEST_REASON}})
-        if settings.load:
-            name = f"{settings.service_name.replace('.', '-')}-load"
-            self._load(orders.stream, name=name[-MAX_FUNCTION_NAME:])
-        self._observability(consumers)
-        if settings.worker.image:
-            stack = self._new_stack("worker", "the long-running consumer")
-            lot = self._worker_lot(stack, settings.worker.payload_bucket or settings.payload_bucket)
-            self._worker(stack, AT_STACK_LEVEL, orders, lot)
-        return self._stack
+    def new_stack(suffix: str, contents: str) -> Stack:
+        return Stack(app, f"{stage.prefix}-{suffix}", description=f"shardlane: {contents}")
 
-    def _observability(self, consumers: Mapping[str, KeyedConsumer]) -> None:
-        """Uses literal names, because an export cannot change while another stack imports it."""
-        settings = self._settings
-        stack = self._new_stack("observability", "dashboard and alarms")
-        props = self._alarm_props(stack, "Alarms")
-        stream = settings.stream_name or str(settings.stream_arn).rpartition("/")[2]
-        fan_out = [str(settings.lambda_efo_consumer_name), str(settings.boto3_efo_consumer_name)]
-        watched = {
-            label: replace(
-                consumers[label].watched,
-                function_name=str(function.function_name),
-                stream_name=stream,
-                stream_consumer_name=stream_consumer,
-            )
-            for label, function, stream_consumer in (
-                ("lambda-standard", settings.standard, None),
-                ("lambda-efo", settings.efo, fan_out[0]),
-            )
-        }
-        for label, each in watched.items():
-            ConsumerAlarms(stack, f"{label}-alarms", each, props)
-        if settings.worker.image:
-            name = self._worker_name
-            WorkerAlarms(stack, "worker-alarms", stream_name=stream, application=name, props=props)
-        StreamAlarms(stack, "stream-alarms", stream_name=stream, props=props)
-        self._dashboard(stack, watched, fan_out)
+    shared = SharedResources(new_stack("consumers", "the consumers and their mappings"), stage)
+    stack = new_stack("stream", "the stream and its consumers")
+    orders = OrderStream(stack, AT_STACK_LEVEL, settings, key=shared.key, removal=stage.removal)
+    consumers = _add_functions(shared, orders)
+    _add_observability(new_stack("observability", "dashboard and alarms"), shared, consumers)
+    if settings.worker.image:
+        stack = new_stack("worker", "the long-running consumer")
+        bucket = settings.worker.payload_bucket or settings.payload_bucket
+        Worker(
+            stack,
+            AT_STACK_LEVEL,
+            settings,
+            orders=orders,
+            part=shared.add_worker_lot(stack, bucket).part(stage.worker_name),
+            removal=stage.removal,
+            sources=stage.sources,
+        )
+    return shared.stack
 
-    def _new_stack(self, suffix: str, contents: str) -> Stack:
-        return Stack(self._app, f"{self._name}-{suffix}", description=f"shardlane: {contents}")
 
-    def _function_stack(self) -> Stack:
-        return self._new_stack("consumers", "the consumers and their mappings")
+def _add_functions(shared: SharedResources, orders: OrderStream) -> dict[str, KeyedConsumer]:
+    """Returns both Lambda consumers by their labels."""
+    settings = shared.stage.settings
+    standard = _fixed_names("Standard", settings.standard.function_name)
+    efo = _fixed_names("Efo", settings.efo.function_name)
+    consumers = {
+        "lambda-standard": add_latency_consumer(
+            shared, "standard", source=orders.stream, alarms=None, names=standard
+        ),
+        "lambda-efo": add_latency_consumer(
+            shared, "efo", source=orders.for_lambda, alarms=None, names=efo
+        ),
+    }
+    for consumer in consumers.values():
+        if consumer.props.starting_position == "LATEST":  # read by `shardlane lint`
+            mapping = cast(CfnResource, consumer.mapping.node.default_child)
+            mapping.add_metadata("shardlane", {"acknowledged": {"latest": LATEST_REASON}})
+    if settings.load:
+        name = f"{settings.service_name.replace('.', '-')}-load"
+        add_load_function(shared, orders.stream, _fixed_names("Load", name[-MAX_FUNCTION_NAME:]))
+    return consumers
 
-    def _position_suffix(self, props: MappingProps) -> str:
-        return ""
 
-    def _log_group_name(self, function_name: str | None) -> str:
-        return f"/aws/lambda/{function_name}"
+def _fixed_names(construct_id: str, function_name: str | None) -> FunctionNames:
+    return FunctionNames(construct_id, function_name, log_group=f"/aws/lambda/{function_name}")
+
+
+def _add_observability(
+    stack: Stack, shared: SharedResources, consumers: Mapping[str, KeyedConsumer]
+) -> None:
+    """Uses literal names, because an export cannot change while another stack imports it."""
+    stage, settings = shared.stage, shared.stage.settings
+    props = shared.add_alarm_notifications(stack, "Alarms")
+    stream = settings.stream_name or str(settings.stream_arn).rpartition("/")[2]
+    fan_out = [str(settings.lambda_efo_consumer_name), str(settings.boto3_efo_consumer_name)]
+    watched = {
+        label: replace(
+            consumers[label].watched,
+            function_name=str(function.function_name),
+            stream_name=stream,
+            stream_consumer_name=stream_consumer,
+        )
+        for label, function, stream_consumer in (
+            ("lambda-standard", settings.standard, None),
+            ("lambda-efo", settings.efo, fan_out[0]),
+        )
+    }
+    for label, each in watched.items():
+        ConsumerAlarms(stack, f"{label}-alarms", each, props)
+    if settings.worker.image:
+        name = stage.worker_name
+        WorkerAlarms(stack, "worker-alarms", stream_name=stream, application=name, props=props)
+    StreamAlarms(stack, "stream-alarms", stream_name=stream, props=props)
+    StageDashboard(stack, stage, consumers=watched, fan_out=fan_out, on_failure=shared.on_failure)
 
 
 def _former_defaults(stage: str, settings: StageSettings) -> dict[str, Any]:

@@ -8,8 +8,21 @@ from typing import Any
 
 from stacks.errors import ConfigFileError
 
+ROOT = Path(__file__).resolve().parent.parent
 MAX_MIB = 16
 MAX_DEPTH = 100
+ASSET_METADATA = {"aws:cdk:enable-asset-metadata": True}
+"""Writes the folder of each asset into the templates, as the CDK CLI does."""
+
+
+def default_context() -> dict[str, Any]:
+    """Returns the context that applies without the CDK CLI, whose values take precedence."""
+    return file_context() | ASSET_METADATA
+
+
+def file_context() -> dict[str, Any]:
+    """Returns the feature flags and stages in the project's ``cdk.json``."""
+    return read_context(ROOT / "cdk.json")
 
 
 def read_context(path: Path) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from stacks.constructs.dashboard import (
 )
 from stacks.constructs.metrics import PERIOD, Watched, metric, worker_metric
 from stacks.settings import StageSettings
+from stacks.stage import StageConfig
 
 SUM, MAX, MIN = "Sum", "Maximum", "Minimum"
 WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
@@ -70,16 +71,17 @@ class StageDashboard(SectionedDashboard):
     def __init__(
         self,
         stack: Stack,
-        settings: StageSettings,
+        stage: StageConfig,
         *,
-        name: str,
         consumers: Mapping[str, Watched],
         fan_out: Sequence[str],
         on_failure: sqs.IQueue | s3.IBucket,
-        worker: str | None,
     ) -> None:
         """``consumers`` maps the functions' labels to their metrics, the standard one first.
         ``fan_out`` names all stream consumers. The stack's alarms must already exist."""
+        settings = stage.settings
+        # Dashboards are global, so the same stage in two Regions needs two names.
+        name = settings.dashboard_name or f"{stage.prefix}-{stack.region}"
         super().__init__(stack, "Dashboard", name=name)
         watched = list(consumers.values())
         stream = watched[0].stream_name
@@ -99,8 +101,8 @@ class StageDashboard(SectionedDashboard):
         self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
         memory_mb = [settings.standard.memory_mb, settings.efo.memory_mb]
         self._section("Cost", _cost_graph(watched, memory_mb))
-        if worker is not None:
-            self._section("Workers", *_worker_graphs(stream, worker))
+        if settings.worker.image:
+            self._section("Workers", *_worker_graphs(stream, stage.worker_name))
         CfnOutput(stack, "DashboardName", value=name)
 
 

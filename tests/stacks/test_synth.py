@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -15,13 +16,12 @@ from typing import Any
 import pytest
 
 from shardlane_cli.main import main
+from stacks.node import SILENCE, check_version
 from stacks.synth import (
     ROOT,
-    SILENCE,
     NodeError,
     SettingsError,
     SynthesisError,
-    check_version,
     prepare_node,
     synthesize,
 )
@@ -178,12 +178,8 @@ def _reported(folder: Path) -> list[tuple[str, str]]:
     ids=["distinct", "otherwise"],
 )
 def test_nothing_is_found_that_has_no_reason(tmp_path: Path, settings: dict[str, Any]) -> None:
-    from stacks.application import compose
-    from stacks.synth import ROOT
-
-    found = _findings(
-        tmp_path, lambda app: compose(app, ROOT), stage="test", stages={"test": settings}
-    )
+    build = runpy.run_path(str(ROOT / "app.py"))["build"]
+    found = _findings(tmp_path, build, stage="test", stages={"test": settings})
     assert found == []
 
 

@@ -1,0 +1,156 @@
+"""Deploys the handlers in ``functions/``, with the event source mappings of the two consumers."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import Literal
+
+from aws_cdk import Annotations, CfnOutput, Stack
+from aws_cdk import aws_kinesis as kinesis
+from pydantic import ValidationError
+
+from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps, Policy
+from stacks.constructs.function import ConsumerFunction
+from stacks.settings import ConsumerSettings, settings_error
+from stacks.shared import SharedResources
+from stacks.stage import StageConfig
+
+LOAD_TIMEOUT_S = 900
+MAX_FUNCTION_NAME = 64
+
+
+@dataclass(frozen=True)
+class FunctionNames:
+    """CloudFormation generates the names that are ``None``."""
+
+    construct_id: str
+    function: str | None = None
+    log_group: str | None = None
+
+
+def add_latency_consumer(
+    shared: SharedResources,
+    kind: Literal["standard", "efo"],
+    *,
+    source: kinesis.IStream | kinesis.IStreamConsumer,
+    alarms: AlarmProps | None,
+    names: FunctionNames | None = None,
+) -> KeyedConsumer:
+    """Adds ``functions/order_latency`` with an event source mapping that reads from ``source``."""
+    stack, stage, name, label = shared.stack, shared.stage, kind.capitalize(), f"lambda-{kind}"
+    settings = stage.settings.standard if kind == "standard" else stage.settings.efo
+    mapping = _mapping_props(stage, kind, settings)
+    function = _add_function(
+        shared,
+        "order_latency",
+        names or _names_for_position(stack, name, settings.function_name, mapping),
+        memory_mb=settings.memory_mb,
+        timeout_s=settings.timeout_s,
+        reserved_concurrency=settings.reserved_concurrency,
+        environment={
+            "LABEL": label,
+            "WORKERS": str(settings.workers),
+            "LOG_KEYS": str(settings.log_keys).lower(),
+            "POWERTOOLS_METRICS_NAMESPACE": stage.settings.metrics_namespace,
+            "POWERTOOLS_LOG_LEVEL": settings.log_level,
+        },
+    )
+    consumer = KeyedConsumer(
+        stack,
+        f"{name}Consumer",
+        function=function.function,
+        source=source,
+        consumer=shared.lot.part(settings.parking_consumer or label),
+        mapping=mapping,
+        on_failure=shared.on_failure,
+        alarms=alarms,
+        redrive_every_min=stage.settings.redrive_every_min,
+        paused=settings.paused,
+    )
+    CfnOutput(stack, f"{name}FunctionName", value=function.function.function_name)
+    CfnOutput(stack, f"{name}LogGroupName", value=function.log_group.log_group_name)
+    CfnOutput(stack, f"{name}MappingId", value=consumer.mapping_id)
+    CfnOutput(stack, f"{name}ParkingConsumer", value=consumer.part.consumer)
+    return consumer
+
+
+def add_load_function(
+    shared: SharedResources, stream: kinesis.IStream, names: FunctionNames | None = None
+) -> None:
+    """Adds ``functions/load``, which writes an experiment's records from inside the Region."""
+    load = _add_function(
+        shared,
+        "load",
+        names or FunctionNames("Load"),
+        memory_mb=1_024,
+        timeout_s=LOAD_TIMEOUT_S,
+        environment={"STREAM_NAME": stream.stream_name},
+    )
+    stream.grant(load.function, "kinesis:PutRecord")
+    if shared.key is not None:
+        shared.key.grant(load.function, "kms:GenerateDataKey")
+    CfnOutput(shared.stack, "LoadFunctionName", value=load.function.function_name)
+
+
+def _add_function(
+    shared: SharedResources,
+    folder: str,
+    names: FunctionNames,
+    *,
+    memory_mb: int,
+    timeout_s: int,
+    environment: dict[str, str],
+    reserved_concurrency: int | None = None,
+) -> ConsumerFunction:
+    stage, settings = shared.stage, shared.stage.settings
+    return ConsumerFunction(
+        shared.stack,
+        names.construct_id,
+        code=stage.sources / "functions" / folder,
+        handler="handler.lambda_handler",
+        memory_mb=memory_mb,
+        timeout_s=timeout_s,
+        layers=shared.layers,
+        environment=environment | {"POWERTOOLS_SERVICE_NAME": settings.service_name},
+        architecture=settings.architecture,
+        log_retention_days=settings.log_retention_days,
+        log_group_name=names.log_group,
+        removal_policy=stage.removal,
+        name=names.function,
+        reserved_concurrency=reserved_concurrency,
+    )
+
+
+def _mapping_props(stage: StageConfig, kind: str, settings: ConsumerSettings) -> MappingProps:
+    given = settings.mapping.model_dump(exclude_unset=True)
+    try:
+        return MappingProps(policy=Policy(stage.settings.policy), **given)
+    except ValidationError as error:
+        raise settings_error(error, f"stages.{stage.name}.{kind}.mapping") from error
+
+
+def _names_for_position(
+    stack: Stack, construct_id: str, function_name: str | None, mapping: MappingProps
+) -> FunctionNames:
+    """Gives each starting position its own function.
+
+    A new position replaces the mapping. CloudFormation creates the new one first, and Lambda
+    allows only one mapping between a function and a source.
+    """
+    suffixes = {"TRIM_HORIZON": "", "LATEST": "-latest"}
+    suffix = suffixes.get(mapping.starting_position, f"-at-{mapping.starting_timestamp_s}")
+    name = function_name and _shortened(stack, function_name + suffix)
+    return FunctionNames(construct_id + suffix, name)
+
+
+def _shortened(stack: Stack, wanted: str) -> str:
+    if len(wanted) <= MAX_FUNCTION_NAME:
+        return wanted
+    ending = f"-{hashlib.sha256(wanted.encode()).hexdigest()[:8]}"
+    name = wanted[: MAX_FUNCTION_NAME - len(ending)] + ending
+    Annotations.of(stack).add_warning_v2(
+        "shardlane:long-function-name",
+        f"The name {wanted} exceeds {MAX_FUNCTION_NAME} characters and is shortened to {name}.",
+    )
+    return name

@@ -1,0 +1,51 @@
+"""Starts ``app.py`` and reports its errors without a traceback. It does not load the CDK."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from stacks.config_file import ROOT, file_context
+from stacks.errors import ConfigFileError, NodeError, SettingsError, SynthesisError
+from stacks.node import prepare_node
+
+
+def prepare() -> None:
+    """Checks what the CDK needs, before the several seconds that importing it takes."""
+    _use_environment_with_the_cdk()
+    # In a clone, deploy its source even if another copy of shardlane is installed.
+    sys.path.insert(0, str(ROOT / "layers" / "shardlane" / "python"))
+    with exit_on_error():
+        file_context()
+        prepare_node()
+
+
+def outdir() -> str:
+    """Returns the folder for the cloud assembly, which the CDK CLI sets in the environment."""
+    return os.environ.get("CDK_OUTDIR", str(ROOT / "cdk.out"))
+
+
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Exits with 2 if ``cdk.json`` cannot be read, and with 1 for the other expected errors."""
+    try:
+        yield
+    except ConfigFileError as error:
+        sys.stderr.write(f"error: {error}\n")
+        sys.exit(2)
+    except (NodeError, SettingsError, SynthesisError) as error:
+        sys.exit(f"error: {error}")
+
+
+def _use_environment_with_the_cdk() -> None:
+    """``cdk.json`` runs ``python3``. If that Python lacks the CDK, this restarts in ``.venv``."""
+    if importlib.util.find_spec("aws_cdk"):
+        return
+    python = ROOT / ".venv" / "bin" / "python"
+    if not python.exists() or Path(sys.prefix) == python.parent.parent:
+        sys.exit("error: aws-cdk-lib is not installed: run `make setup`")
+    os.execv(python, [str(python), *sys.argv])
