@@ -53,6 +53,7 @@ nav:
   - Operations:
       - Stuck shards: operations/stuck-shards.md
       - Redriving records: operations/redriving.md
+      - Changing a consumer: operations/changing-a-consumer.md
       - Alarm runbooks: operations/runbooks.md
       - Large streams: operations/large-streams.md
       - Costs: operations/costs.md

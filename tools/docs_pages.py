@@ -27,4 +27,4 @@ def on_files(files: Files, config: Any) -> Files:
 def on_page_markdown(markdown: str, **_: Any) -> str:
     for page, source in PAGES.items():
         markdown = markdown.replace(f"../{source}", page).replace(f"]({source}", f"]({page}")
-    return re.sub(r"^(```\w+) \w+$", r"\1", markdown, flags=re.MULTILINE)
+    return re.sub(r"^( *```\w+) \w+$", r"\1", markdown, flags=re.MULTILINE)
