@@ -7,10 +7,10 @@ INSTALLED := .venv/.installed
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long realtime soak lowest peers rehearse check format docs lock clean
+.PHONY: help setup demo test test-long test-deploy realtime soak lowest peers rehearse check format docs lock clean
 
 help: ## List the commands
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-9s %s\n", $$1, $$2}'
+	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
 
 setup: $(INSTALLED) ## Create .venv and install all dependencies
 
@@ -41,6 +41,11 @@ test: setup ## Run the tests that are not marked `long`, and list those over fiv
 PYTEST := $(XDIST) -n 4
 test-long: setup ## Run the tests that are marked `long`
 	@$(PYTEST) -m long --durations 25
+
+# Pinned, so that a new CLI cannot fail CI. Raise it when aws-cdk-lib requires a later one.
+test-deploy: export REHEARSAL_CDK_VERSION := 2.1149.0
+test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it and destroy it
+	@$(BIN)/python tools/rehearse.py --only default
 
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
@@ -107,10 +112,12 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 docs: setup ## Serve the documentation site on http://127.0.0.1:8000
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve
 
-lock: setup ## Update the pinned dependencies in requirements.txt
+lock: setup ## Update the pinned dependencies of the project and the emulator
 	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab --extra prometheus \
 	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
+	@printf '%s\n' ministack==1.5.33 boto3 | $(BIN)/uv pip compile --universal --quiet --no-annotate - \
+	  --custom-compile-command "make lock" --output-file tools/emulator_requirements.txt
 
 clean: ## Delete generated files, except .venv
 	@rm -rf out cdk.out .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -14,10 +14,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-PACKAGES = "ministack==1.5.33,boto3"
-"""The emulator runs functions in its own environment, which needs boto3 as Lambda's does."""
+REQUIREMENTS = Path(__file__).with_name("emulator_requirements.txt")
+"""Every package is pinned, so that no new release can fail CI. The emulator runs functions in its
+own environment, which needs boto3 as Lambda's does."""
 ACCOUNT, REGION = "000000000000", "eu-west-1"
-START_TIMEOUT_S = 120
+START_TIMEOUT_S = 600
+"""Includes the installation of the packages."""
+PLACEHOLDER_METRIC = {"Metrics": None, "Namespace": "Rehearsal", "MetricName": "MetricMath"}
 
 
 @contextmanager
@@ -26,7 +29,8 @@ def emulator(folder: Path) -> Iterator[dict[str, str]]:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    endpoint = f"http://localhost:{port}"
+    # With a host name, the CDK CLI would address buckets as subdomains, which may not resolve.
+    endpoint = f"http://127.0.0.1:{port}"
     environment = {name: each for name, each in os.environ.items() if not name.startswith("AWS_")}
     environment |= {
         "AWS_ENDPOINT_URL": endpoint,
@@ -39,6 +43,7 @@ def emulator(folder: Path) -> Iterator[dict[str, str]]:
         "AWS_EC2_METADATA_DISABLED": "true",
         "CDK_DISABLE_CLI_TELEMETRY": "true",
         "CDK_DISABLE_VERSION_CHECK": "true",
+        "CDK_HOME": str(folder / "cdk-home"),
         "BIND_HOST": "127.0.0.1",
         "GATEWAY_PORT": str(port),
         "MINISTACK_REGION": REGION,
@@ -53,7 +58,7 @@ def emulator(folder: Path) -> Iterator[dict[str, str]]:
     uv = [str(Path(sys.executable).with_name("uv")), "run", "--no-project", "--isolated"]
     with (folder / "emulator.log").open("wb") as log:
         process = subprocess.Popen(
-            [*uv, "--with", PACKAGES, __file__],
+            [*uv, "--system-certs", "--with-requirements", REQUIREMENTS, __file__],
             env=environment,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -79,14 +84,23 @@ def _wait_for(endpoint: str, process: subprocess.Popen[bytes]) -> None:
             time.sleep(0.2)
         else:
             return
+    if process.returncode is not None:
+        sys.exit(f"error: the emulator exited with {process.returncode} before it responded")
     sys.exit(f"error: the emulator did not respond at {endpoint} within {START_TIMEOUT_S} s")
 
 
 def _serve() -> None:
-    """Adds the two resource types that the emulator lacks. A flow log is accepted but not run."""
     from ministack.app import main  # type: ignore[import-not-found]
     from ministack.services import kinesis  # type: ignore[import-not-found]
     from ministack.services.cloudformation import provisioners  # type: ignore[import-not-found]
+
+    _add_resource_types(provisioners, kinesis)
+    _accept_metric_math(provisioners)
+    main()
+
+
+def _add_resource_types(provisioners: Any, kinesis: Any) -> None:
+    """Adds the two resource types that the emulator lacks. A flow log is accepted but not run."""
 
     def create(_logical_id: str, properties: Any, _stack: str) -> tuple[str, dict[str, Any]]:
         status, _, body = kinesis._register_consumer(properties)
@@ -102,7 +116,17 @@ def _serve() -> None:
         "AWS::Kinesis::StreamConsumer": {"create": create, "delete": delete},
         "AWS::EC2::FlowLog": {"create": lambda name, *_: (name, {}), "delete": lambda *_: None},
     }
-    main()
+
+
+def _accept_metric_math(provisioners: Any) -> None:
+    """The emulator rejects metric math, so each such alarm watches a placeholder metric instead."""
+    alarm_record = provisioners._cw_metric_alarm_record
+
+    def with_placeholder(name: str, properties: dict[str, Any]) -> Any:
+        has_math = properties.get("Metrics")
+        return alarm_record(name, properties | PLACEHOLDER_METRIC if has_math else properties)
+
+    provisioners._cw_metric_alarm_record = with_placeholder
 
 
 if __name__ == "__main__":

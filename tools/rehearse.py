@@ -47,9 +47,35 @@ FOUR_STACK_STAGE = {
 LEASE = {"leaseKey": {"S": "shardId-000000000000"}, "checkpoint": {"S": "4959"}}
 KEY = "customer-1"
 TIMEOUT_S = 180
+CDK_TIMEOUT_S = 1_200
+CDK_VERSION = "REHEARSAL_CDK_VERSION"
+"""The environment variable that selects a version of the CDK CLI other than the latest."""
 
 client = cache(boto3.client)
 Outputs = dict[str, str]
+
+
+def default(folder: Path) -> None:
+    """Deploys the clone's app with its own ``cdk.json``, invokes both consumers and destroys it."""
+    output, before = ("--output", str(folder)), inventory()
+    cdk(ROOT, *DEPLOY, *output)
+    found = outputs("shardlane-dev")
+    check_invocation(found["StandardFunctionName"], "standard.json", failed=[])
+    check_invocation(found["EfoFunctionName"], "efo.json", failed=[])
+    check_invocation(found["StandardFunctionName"], "bad-record.json", failed=[2])
+    cdk(ROOT, *DESTROY, "--app", str(folder))
+    check("the stack is deleted", outputs("shardlane-dev"), {})
+    # A scheduled redrive that is still running can create its log group again.
+    kinds, after = before.keys() - {"assets", "logs"}, inventory()
+    check("its resources are deleted", [x for x in kinds if after[x] != before[x]], [])
+
+
+def check_invocation(function: str, sample: str, *, failed: list[int]) -> None:
+    """``failed`` has the positions of the records that the response must report."""
+    event = json.loads((ROOT / "tests" / "events" / sample).read_bytes())
+    numbers = [event["Records"][each]["kinesis"]["sequenceNumber"] for each in failed]
+    expected = {"batchItemFailures": [{"itemIdentifier": each} for each in numbers]}
+    check(f"{function} returns {expected} for {sample}", invoke(function, event), expected)
 
 
 def stages(folder: Path) -> None:
@@ -193,9 +219,9 @@ def extract(release: str, folder: Path) -> Path:
 
 def cdk(folder: Path, *arguments: str) -> None:
     print(f"$ cdk {shlex.join(arguments)}", flush=True)
-    subprocess.run(
-        ["npx", "--yes", "aws-cdk@latest", "--no-notices", *arguments], cwd=folder, check=True
-    )
+    package = f"aws-cdk@{os.environ.get(CDK_VERSION, 'latest')}"
+    command = ["npx", "--yes", package, "--no-notices", *arguments]
+    subprocess.run(command, cwd=folder, check=True, timeout=CDK_TIMEOUT_S)
 
 
 def outputs(stack_prefix: str) -> Outputs:
@@ -274,20 +300,21 @@ def check(claim: str, actual: object, expected: object) -> None:
 
 
 def main() -> None:
-    parts = {each.__name__: each for each in (example, upgrade, stages, verification)}
+    parts = {each.__name__: each for each in (default, example, upgrade, stages, verification)}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=parts, help="run one part of the rehearsal")
+    parser.add_argument("--only", choices=parts, nargs="+", help="run only these parts")
     only = parser.parse_args().only
     with tempfile.TemporaryDirectory() as name, emulator(Path(name)) as environment:
         os.environ.clear()
         os.environ.update(environment)
-        # The example's cdk.json runs python3, as in an activated environment.
+        # An app's cdk.json runs python3, as in an activated environment.
         os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
         cdk(Path(name), "bootstrap", f"aws://{ACCOUNT}/{REGION}")
-        for part in [only] if only else parts:
-            folder = Path(name) / part
+        for part in only or parts:
+            folder, started_s = Path(name) / part, time.monotonic()
             folder.mkdir()
             parts[part](folder)
+            print(f"The part {part} took {time.monotonic() - started_s:.0f} s.", flush=True)
     print("The rehearsal passed.")
 
 
