@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
 
 from shardlane.errors import BadRecord
+from shardlane.handling.calls import signature_of
 from shardlane.record import Record, is_of_whole_record
 
 
@@ -40,7 +40,7 @@ class Hooks:
 def _by_keyword(hook: Callable[..., Any], name: str) -> Callable[[Any, Any], Any]:
     """Pass arguments by Powertools' names, or by position if the hook has other names."""
     try:
-        inspect.signature(hook).bind(**{"record": None, name: None})
+        signature_of(hook).bind(**{"record": None, name: None})
     except (TypeError, ValueError):
         return hook
     return lambda record, value: hook(**{"record": record, name: value})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import signal
+import sys
 import traceback
 from collections.abc import Callable
 from functools import partial, wraps
@@ -107,6 +108,19 @@ def awaiting_wrapped(handler: Handler) -> Handler:
     return awaiting
 
 
+def signature_of(function: Handler, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a user's callable, even if its annotations are undefined.
+
+    From Python 3.14 on, they can name types that are imported only under ``TYPE_CHECKING``.
+    """
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.FORWARDREF
+    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
+
+
 def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> Call:
     """Return a function of one argument that calls ``handler`` as Powertools would.
 
@@ -116,7 +130,7 @@ def bound_to(handler: Handler, context: Any = None, keyword: str = "record") -> 
     if _takes_one_argument(handler):
         return handler
     try:
-        parameters = inspect.signature(handler).parameters
+        parameters = signature_of(handler).parameters
         by_keyword = _takes_keyword(handler, keyword)
     except ValueError:  # some built-in callables have no signature
         return handler
@@ -139,7 +153,7 @@ def _takes_one_argument(handler: Handler) -> bool:
 
 def _takes_keyword(handler: Handler, keyword: str) -> bool:
     """Whether the handler and every decorator around it accept the record by keyword."""
-    parameters = inspect.signature(handler, follow_wrapped=False).parameters
+    parameters = signature_of(handler, follow_wrapped=False).parameters
     if keyword in parameters:
         return parameters[keyword].kind is not inspect.Parameter.POSITIONAL_ONLY
     kinds = [each.kind for each in parameters.values()]
@@ -150,4 +164,4 @@ def _takes_keyword(handler: Handler, keyword: str) -> bool:
     wrapped = getattr(handler, "__wrapped__", None)
     if wrapped is not None and inspect.isfunction(handler):
         return _takes_keyword(wrapped, keyword)
-    return keyword in inspect.signature(handler).parameters
+    return keyword in signature_of(handler).parameters
