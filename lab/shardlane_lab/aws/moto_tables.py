@@ -11,9 +11,12 @@ import contextlib
 import copy
 import inspect
 from collections import defaultdict
+from functools import cache
 from itertools import dropwhile, islice
 from typing import Any
 
+from moto.core import responses, utils
+from moto.core.base_backend import BaseBackend
 from moto.core.serialize import ResponseSerializer
 from moto.dynamodb.models import DynamoDBBackend
 from moto.dynamodb.models.dynamo_type import DynamoType, Item
@@ -22,6 +25,8 @@ from moto.dynamodb.models.table import Table
 moto_transaction = DynamoDBBackend.transact_write_items
 moto_query = Table.query
 moto_member = ResponseSerializer.get_value
+moto_routes = vars(BaseBackend)["urls"].fget
+_ROUTES: dict[type, Any] = {}
 _VALUE_TYPES = frozenset(("S", "N", "B", "SS", "NS", "BS", "M", "L", "NULL", "BOOL"))
 _QUERY_SIGNATURE = inspect.signature(moto_query)
 
@@ -34,10 +39,19 @@ def install() -> None:
         (DynamoDBBackend, "transact_write_items", _transaction),
         (Table, "query", _query),
         (ResponseSerializer, "get_value", _member),
+        (BaseBackend, "urls", property(_routes)),
+        (responses, "method_names_from_class", cache(utils.method_names_from_class)),
         (Table, "__new__", staticmethod(_untracked)),
         (Item, "__new__", staticmethod(_untracked)),
     ):
         setattr(owner, name, replacement)
+
+
+def _routes(backend: BaseBackend) -> Any:
+    """Build a service's routes once. moto builds them for each request."""
+    if type(backend) not in _ROUTES:
+        _ROUTES[type(backend)] = moto_routes(backend)
+    return _ROUTES[type(backend)]
 
 
 def _untracked(cls: type, *_args: Any, **_kwargs: Any) -> Any:

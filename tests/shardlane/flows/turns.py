@@ -11,6 +11,13 @@ PATIENCE_S = 60.0
 """For a turn to end; only a test that hangs waits for it."""
 
 
+def _held_lock() -> threading.Lock:
+    """Return a lock that one thread releases to wake another. A semaphore is much slower."""
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
+
+
 class Killed(BaseException):
     """Raised in an actor that is to die where it stands: no ``except Exception`` survives it."""
 
@@ -25,7 +32,7 @@ class Actor:
         self._turns = turns
         self._act = act
         self._killed = False
-        self._turn = threading.Semaphore(0)
+        self._turn = _held_lock()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -65,7 +72,7 @@ class Turns:
     def __init__(self, random: Random) -> None:
         self.random = random
         self.actors: list[Actor] = []
-        self.over = threading.Semaphore(0)
+        self.over = _held_lock()
         self.here = threading.local()
 
     def spawn(self, name: str, act: Callable[[], None]) -> Actor:

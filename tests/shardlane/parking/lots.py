@@ -8,6 +8,9 @@ from typing import Any
 
 import boto3
 from moto import mock_aws
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.dynamodb.models import dynamodb_backends
+from moto.s3.models import s3_backends
 
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.stores import Parked, ParkedKey, key_hash
@@ -74,10 +77,10 @@ def dynamodb_store() -> Iterator[DynamoDBParkingStore]:
 
 
 def wipe(store: DynamoDBParkingStore) -> None:
-    """Empties both tables and the bucket: cheaper than making them anew for every test."""
-    for table, keys in TABLES.items():
-        pages = store._table.client.get_paginator("scan").paginate(TableName=table)
-        for item in [item for page in pages for item in page["Items"]]:
-            store._table.client.delete_item(TableName=table, Key={key: item[key] for key in keys})
-    for each in store._payloads._s3.list_objects_v2(Bucket=BUCKET).get("Contents", []):
-        store._payloads._s3.delete_object(Bucket=BUCKET, Key=each["Key"])
+    """Empty both tables and the bucket inside moto, which is much cheaper than requests."""
+    dynamodb = dynamodb_backends[DEFAULT_ACCOUNT_ID][store._table.client.meta.region_name]
+    for table in TABLES:
+        dynamodb.get_table(table).items.clear()
+    s3 = s3_backends[DEFAULT_ACCOUNT_ID]["aws"]
+    for key in list(s3.get_bucket(BUCKET).keys):
+        s3.delete_object(BUCKET, key)

@@ -45,6 +45,8 @@ class RecentCalls:
         """Return the second longest duration, or the longest if there is only one worker."""
         while self._ended and self._ended[0][0] < now_s - _RECENT_S:
             self._ended.popleft()
+        if not self._ended and not running:
+            return 0.0
         calls = [*(call for _, call in self._ended), *running]
         of_key = Counter(call.key for call in calls)
         durations_s = [
