@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from collections.abc import Iterable
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -72,19 +73,23 @@ class ShardlaneLayer(lambda_.LayerVersion):
         _copy(files, folder / "python")
         if interpreter is not None:
             compile_layer(folder / "python", interpreter)
-        known = _runtimes()
         super().__init__(
             scope,
             construct_id,
             code=lambda_.Code.from_asset(str(folder)),
-            compatible_runtimes=[*known.values(), *_preview_runtimes(max(known) + 1)],
+            compatible_runtimes=_released_runtimes(),
             description="shardlane: Kinesis batches by partition key",
         )
-        # Lambda uses the list only to filter layers, and rejects a runtime that it does not know.
-        resource = cast(lambda_.CfnLayerVersion, self.node.default_child)
-        resource.compatible_runtimes = [each.name for each in known.values()]
         if bytecode_for:
+            resource = cast(lambda_.CfnLayerVersion, self.node.default_child)
             self.node.add_validation(BytecodeCheck(resource, bytecode_for.name))
+
+    @property
+    def compatible_runtimes(self) -> list[lambda_.Runtime]:
+        """Python 3.11 and later, including a preview runtime that your app has created."""
+        # The CDK reads this when a function adds the layer. Never create a Runtime here: it would
+        # join Runtime.ALL, from which cdk-nag takes the latest version for the whole app.
+        return _supported(lambda_.Runtime.ALL)
 
 
 def _shardlane_files() -> Files:
@@ -146,19 +151,16 @@ def _copy(files: Files, target: Path) -> None:
         path.chmod(0o644)  # Lambda reads the layer as another user, whatever the local umask is.
 
 
-def _runtimes() -> dict[int, lambda_.Runtime]:
-    """The CDK rejects a function whose runtime is not listed, so include all that it knows."""
-    return {
-        int(match[1]): getattr(lambda_.Runtime, name)
-        for name in dir(lambda_.Runtime)
-        if (match := re.fullmatch(r"PYTHON_3_(\d+)", name)) and int(match[1]) >= MIN_PYTHON_MINOR
-    }
+def _released_runtimes() -> list[lambda_.Runtime]:
+    """The template lists only these, because Lambda rejects a runtime that it does not know."""
+    names = (name for name in dir(lambda_.Runtime) if re.fullmatch(r"PYTHON_3_\d+", name))
+    return _supported(getattr(lambda_.Runtime, name) for name in names)
 
 
-def _preview_runtimes(minor: int) -> list[lambda_.Runtime]:
-    """A version without a CDK constant, in each form that the CDK tells apart."""
+def _supported(runtimes: Iterable[lambda_.Runtime]) -> list[lambda_.Runtime]:
     return [
-        lambda_.Runtime(f"python3.{minor}", family, supports_inline_code=inline)
-        for family in (lambda_.RuntimeFamily.PYTHON, None)
-        for inline in (True, False)
+        each
+        for each in runtimes
+        if (match := re.fullmatch(r"python3\.(\d+)", each.name))
+        and int(match[1]) >= MIN_PYTHON_MINOR
     ]

@@ -116,3 +116,14 @@ def test_the_layer_accepts_a_preview_runtime_but_not_an_old_one(tmp_path):
     attach("Plain", aws_lambda.Runtime("python3.15"))
     with pytest.raises(RuntimeError, match="incompatible"):
         attach("Old", aws_lambda.Runtime.PYTHON_3_10)
+    with pytest.raises(RuntimeError, match="incompatible"):
+        attach("Node", aws_lambda.Runtime.NODEJS_22_X)
+
+
+def test_the_layer_lists_released_runtimes_and_registers_none_with_the_cdk(tmp_path):
+    aws_lambda.Runtime("python3.98", PYTHON)
+    before = [each.name for each in aws_lambda.Runtime.ALL]
+    layer = ShardlaneLayer(Stack(App(outdir=str(tmp_path)), "app"), "Layer", with_powertools=False)
+    listed = layer.node.default_child.compatible_runtimes
+    assert listed == ["python3.11", "python3.12", "python3.13", "python3.14"]
+    assert [each.name for each in aws_lambda.Runtime.ALL] == before
