@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import cast
 
 import jsii
@@ -41,12 +42,14 @@ class _Wildcard:
 def _flattened(value: object) -> str:
     """Writes a value as cdk-nag reports it."""
     match value:
+        case str():
+            return value.replace("${", "<").replace("}", ">")
         case {"Fn::Join": [str(separator), list(parts)]}:
             return separator.join(map(_flattened, parts))
         case {"Fn::GetAtt": [resource, attribute]}:
             return f"<{resource}.{attribute}>"
-        case {"Fn::ImportValue": name}:
-            return _flattened(name)
+        case {"Fn::ImportValue": text} | {"Fn::Sub": text}:
+            return _flattened(text)
         case {"Ref": name}:
             return f"<{name}>"
-    return str(value)
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False)

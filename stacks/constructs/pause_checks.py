@@ -45,11 +45,16 @@ class DeadAlarmCheck:
                 yield f"the export {each.node.path}"
 
     def _is_imported_by(self, stack: Stack) -> bool:
-        """A reference that a stack does not use resolves as it does in the alarm's stack."""
-        if top_level_stack(stack) is top_level_stack(self._alarm):
-            return False
+        """A weak reference is no import, and does not keep the alarm from being replaced."""
+        top = top_level_stack(stack)
+        return top is not top_level_stack(self._alarm) and any(
+            "Fn::GetStackOutput" not in _resolved(top, each) for each in self._references_in(stack)
+        )
+
+    def _references_in(self, stack: Stack) -> list[str]:
+        """A reference that another stack does not use resolves as it does in the alarm's stack."""
         own = Stack.of(self._alarm)
-        return any(stack.resolve(each) != own.resolve(each) for each in self._references)
+        return [x for x in self._references if stack is own or stack.resolve(x) != own.resolve(x)]
 
     def _is_in_rule(self, composite: cloudwatch.CfnCompositeAlarm) -> bool:
         if self._is_in(composite, composite.alarm_rule):
@@ -64,10 +69,8 @@ class DeadAlarmCheck:
         return bool(output.export_name) and not is_generated and self._is_in(output, output.value)
 
     def _is_in(self, user: IConstruct, value: object) -> bool:
-        """Another stack can have a resource with the same logical ID, so it never matches."""
-        if Stack.of(user) is not Stack.of(self._alarm):
-            return False
-        return any(_resolved(user, each) in _resolved(user, value) for each in self._references)
+        references = self._references_in(Stack.of(user))
+        return any(_resolved(user, each) in _resolved(user, value) for each in references)
 
 
 def _resolved(scope: IConstruct, value: object) -> str:

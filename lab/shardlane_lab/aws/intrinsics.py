@@ -169,6 +169,8 @@ class Resolver:
                 return self._get_att(stack, *parts)
             case "Fn::ImportValue":
                 return self._import_value(self._resolve(stack, argument))
+            case "Fn::GetStackOutput":
+                return self._stack_output(stack, argument)
             case "Fn::Join":
                 separator, values = argument
                 return str(separator).join(str(item) for item in self._resolve(stack, values))
@@ -271,6 +273,18 @@ class Resolver:
                 f"the exports are {sorted(self._exports)}"
             )
         return self._resolve(*self._exports[name])
+
+    def _stack_output(self, consumer: Stack, argument: Mapping[str, Any]) -> Any:
+        """Ignores ``Region`` and ``RoleArn``, because all stacks share the local account."""
+        name, output = (
+            self.resolve(consumer, argument.get(x)) for x in ("StackName", "OutputName")
+        )
+        producers = [each for each in self._stacks if each.name == name]
+        for stack in producers:
+            if output in (outputs := stack.template.get("Outputs", {})):
+                return self._resolve(stack, outputs[output]["Value"])
+        problem = "has no such output" if producers else "is not part of the app"
+        raise TemplateError(f"Fn::GetStackOutput of {output!r}: the stack {name!r} {problem}")
 
     def _sub(self, stack: Stack, argument: Any) -> str:
         text, extra = argument if isinstance(argument, list) else (argument, {})

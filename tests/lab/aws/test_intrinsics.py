@@ -76,3 +76,23 @@ def test_what_has_no_value_here_says_so(value: Any, said: str) -> None:
     with pytest.raises(TemplateError) as caught:
         Resolver([stack]).resolve(stack, value)
     assert said in str(caught.value)
+
+
+def stack_output(stack: Any, output: str) -> Any:
+    reference = {"StackName": stack, "Region": {"Ref": "AWS::Region"}, "OutputName": output}
+    producer = Stack("lab", TEMPLATE | {"Outputs": {"Name": {"Value": {"Ref": "B"}}}}, {})
+    consumer = Stack("S", TEMPLATE | {"Outputs": {"Name": {"Value": "own"}}}, {})
+    return Resolver([consumer, producer]).resolve(consumer, {"Fn::GetStackOutput": reference})
+
+
+@pytest.mark.parametrize("stack", ["lab", {"Ref": "Stage"}], ids=str)
+def test_a_stack_output_is_resolved_in_its_own_stack(stack: Any) -> None:
+    assert stack_output(stack, "Name") == "lab-b"
+
+
+@pytest.mark.parametrize(
+    ("stack", "problem"), [("lab", "has no such output"), ("other", "is not part of the app")]
+)
+def test_a_missing_stack_output_is_named(stack: str, problem: str) -> None:
+    with pytest.raises(TemplateError, match=f"of 'Arn': the stack '{stack}' {problem}"):
+        stack_output(stack, "Arn")
