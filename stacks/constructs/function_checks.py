@@ -101,6 +101,14 @@ def _function_warnings(function: lambda_.IFunction) -> Iterator[tuple[str, str]]
             "reserved_concurrent_executions is 1, so batches and scheduled redrives throttle "
             "each other. Use at least 2.",
         )
+    if _setting(function, "durable_config") is not None:
+        yield (
+            "shardlane:durable-function",
+            "The function is a durable function, which replays its steps in order. shardlane "
+            "retries records in a different order on each run, so a bad record can receive another "
+            "record's result and be lost. Read the stream with a function that has no "
+            "durable_config, and invoke the durable function from its record handler.",
+        )
     if unqualified(function).is_bound_to_vpc:
         yield (
             "shardlane:vpc",

@@ -1,4 +1,4 @@
-"""Finds the templates of nested stacks in a CDK cloud assembly, such as ``cdk.out``.
+"""Finds the templates of stacks and nested stacks in a CDK cloud assembly, such as ``cdk.out``.
 
 The CDK publishes a nested template as an asset. Its ``TemplateURL`` therefore ends with an S3
 object key, which the assembly's asset manifests map to a local file.
@@ -7,7 +7,7 @@ object key, which the assembly's asset manifests map to a local file.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,18 @@ from shardlane_cli.common.files import InputError, read_json
 from shardlane_cli.lint.template import section
 
 _GENERATED_ID = re.compile(r"(\w+?)NestedStack\w*NestedStackResource[0-9A-F]{8}")
+
+
+def stack_names(folders: Iterable[Path]) -> dict[Path, str]:
+    """Returns each stack's deployed name by its template, whose file name can differ from it."""
+    names = {}
+    for folder in folders:
+        with suppress(InputError):  # References to its stacks then remain unresolved.
+            for name, artifact in section(read_json(folder / "manifest.json"), "artifacts").items():
+                properties = section(artifact, "properties")
+                if isinstance(file := properties.get("templateFile"), str):
+                    names[folder / file] = str(properties.get("stackName", name))
+    return names
 
 
 def assets_in(folder: Path) -> dict[str, Path]:

@@ -6,13 +6,17 @@ Only resource types and ARNs are evidence. The name of a parameter or an export 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
+from shardlane_cli.lint.cloud_assembly import stack_names
 from shardlane_cli.lint.template import Template, section
 
 Services = set[str | None]
 """The services that a value can refer to, as ARNs spell them. None is an unknown service."""
+Exports = dict[str | tuple[str, str], Services]
+"""The services of the values that stacks share, by export name or by stack and output name."""
 
 _SERVICE_OF_TYPE = {
     "Kinesis": "kinesis",
@@ -25,8 +29,8 @@ _SERVICE_OF_TYPE = {
 _ARN = re.compile(rf"arn:(?:\$\{{[\w:]*\}}|[\w-]+):({'|'.join(_SERVICE_OF_TYPE.values())}):")
 
 
-def services_of(template: Template, value: Any, exports: dict[str, Services]) -> Services:
-    """Follows references, both branches of a condition, map lookups and known exports."""
+def services_of(template: Template, value: Any, exports: Exports) -> Services:
+    """Follows references, both branches of a condition, map lookups and other stacks' outputs."""
     template, value = template.origin(value)
     if kind := re.match(r"AWS::(\w+)::", str(template.referenced(value)[1].get("Type"))):
         return {_SERVICE_OF_TYPE.get(kind[1])}
@@ -35,6 +39,8 @@ def services_of(template: Template, value: Any, exports: dict[str, Services]) ->
             return services_of(template, first, exports) | services_of(template, second, exports)
         case {"Fn::ImportValue": str(name)}:
             return exports.get(name, {None})
+        case {"Fn::GetStackOutput": {"StackName": str(stack), "OutputName": str(name)}}:
+            return exports.get((stack, name), {None})
         case {"Fn::FindInMap": [str(name), _, str(key)]}:
             rows = section(template.document, "Mappings", name).values()
             return {_service_of_arn(section(row).get(key)) for row in rows} or {None}
@@ -47,15 +53,26 @@ def services_of(template: Template, value: Any, exports: dict[str, Services]) ->
     return {_service_of_arn(template.evaluate(value))}
 
 
-def exported_services(templates: Iterable[Template]) -> dict[str, Services]:
+def exported_services(templates: Iterable[Template]) -> Exports:
     """Returns the services by export name. Stacks in different Regions can use the same name."""
-    exports: dict[str, Services] = {}
+    exports: Exports = {}
     for template in templates:
         for output in section(template.document, "Outputs").values():
             if isinstance(name := section(output, "Export").get("Name"), str):
                 services = services_of(template, output.get("Value"), {})
                 exports.setdefault(name, set()).update(services)
     return exports
+
+
+def output_services(templates: Mapping[Path, Template]) -> Exports:
+    """Returns the services of a cloud assembly's outputs, by stack and output name."""
+    names = stack_names({file.parent for file in templates})
+    outputs: Exports = {}
+    for file in templates.keys() & names.keys():
+        for name, output in section(templates[file].document, "Outputs").items():
+            services = services_of(templates[file], section(output).get("Value"), {})
+            outputs.setdefault((names[file], name), set()).update(services)
+    return outputs
 
 
 def _service_of_arn(value: Any) -> str | None:

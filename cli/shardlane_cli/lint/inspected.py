@@ -20,7 +20,7 @@ from shardlane_cli.common.mappings import (
     mapping_from,
     mappings_of,
 )
-from shardlane_cli.lint.event_sources import Services, services_of
+from shardlane_cli.lint.event_sources import Exports, Services, services_of
 from shardlane_cli.lint.template import Template, section
 
 _STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
@@ -91,6 +91,10 @@ class Reader(NamedTuple):
     """The function's environment variables. A value, or all of them, can be ``UNKNOWN``."""
     conditional_filters: tuple[Any, ...] = ()
     """The filter patterns that apply only under a condition."""
+    is_durable: bool = False
+    """Whether the function is a Lambda durable function, at least under a condition."""
+    layers: str = ""
+    """The ARNs of the function's layers or the references to them, as text."""
 
     @property
     def policy(self) -> Any:
@@ -117,6 +121,10 @@ class _Found(NamedTuple):
         """Returns a group of settings without evaluating them. SAM merges it with ``Globals``."""
         groups = [section(each, *path) for each in reversed(self._sections())]
         return {name: value for each in groups for name, value in each.items()}
+
+    def values(self, name: str) -> list[Any]:
+        """Returns a property and its value in ``Globals``, without evaluating them."""
+        return [each.get(name) for each in self._sections()]
 
     def _sections(self) -> list[dict[str, Any]]:
         inherited = section(self.template.document, "Globals", "Function")
@@ -175,7 +183,7 @@ def invalid_settings(settings: dict[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def inspect_template(
-    template: Template, exports: dict[str, Services] | None = None, opened: Collection[str] = ()
+    template: Template, exports: Exports | None = None, opened: Collection[str] = ()
 ) -> Inspected:
     """``opened`` names the nested stacks that the caller inspects itself.
 
@@ -205,7 +213,7 @@ def _add_mapping(
     template: Template,
     name: str,
     properties: dict[str, Any],
-    exports: dict[str, Services],
+    exports: Exports,
 ) -> None:
     settings, source = template.evaluate(properties), properties.get("EventSourceArn")
     if not isinstance(settings, dict) or not settings:
@@ -225,7 +233,8 @@ def _add_mapping(
 
 def _is_from_another_stack(template: Template, value: Any) -> bool:
     _, resource = template.referenced(value)
-    return "Fn::ImportValue" in section(value) or str(resource.get("Type")) in NESTED_STACKS
+    is_shared = any(name in section(value) for name in ("Fn::ImportValue", "Fn::GetStackOutput"))
+    return is_shared or str(resource.get("Type")) in NESTED_STACKS
 
 
 def _signs_of_another_service(services: Services, settings: dict[str, Any]) -> Iterator[str]:
@@ -284,6 +293,8 @@ def _add_reader(
         max_record_kib=integer(stream.setting("MaxRecordSizeInKiB")),
         variables={name: function.template.evaluate(each) for name, each in variables.items()},
         conditional_filters=tuple(map(template.evaluate, patterns)),
+        is_durable=bool(function.group("DurableConfig") and function.setting("DurableConfig")),
+        layers=str(function.values("Layers")),
     )
     found.readers.append(reader)
 
@@ -378,6 +389,8 @@ def inspect_stream(clients: Clients, stream: str) -> Inspected:
             size=function_size(*(function.get(name, UNKNOWN) for name in _SIZE)),
             max_record_kib=summary.get("MaxRecordSizeInKiB"),
             variables=section(function, "Environment", "Variables"),
+            is_durable=bool(function.get("DurableConfig")),
+            layers=str(function.get("Layers")),
         )
         found.readers.append(reader)
     return found

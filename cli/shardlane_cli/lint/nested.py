@@ -10,7 +10,7 @@ from typing import Any
 
 from shardlane_cli.common.files import InputError, read_text
 from shardlane_cli.lint.cloud_assembly import assets_in, short_name, template_asset
-from shardlane_cli.lint.event_sources import Services, exported_services
+from shardlane_cli.lint.event_sources import exported_services, output_services
 from shardlane_cli.lint.inspected import NESTED_STACKS, Inspected, inspect_template
 from shardlane_cli.lint.template import Template, parse_template, section
 
@@ -46,7 +46,8 @@ class _Inspector:
     """``assembly`` has the templates of a cloud assembly, if the input is one."""
 
     def __init__(self, assembly: dict[Path, Template]) -> None:
-        self._assembly, self._exports = assembly, exported_services(assembly.values())
+        self._assembly = assembly
+        self._exports = exported_services(assembly.values()) | output_services(assembly)
         self._assets_in = cache(assets_in)
         self.opened: list[dict[str, Any]] = []
         """The documents of the assembly that were inspected as nested stacks."""
@@ -85,7 +86,7 @@ class _Inspector:
 
     def _inspect_one(self, template: Template, path: Path) -> Inspected:
         opened = [name for name, _ in self._local_stacks(template, path)]
-        exports: dict[str, Services] = exported_services([template]) | self._exports
+        exports = exported_services([template]) | self._exports
         return inspect_template(template, exports, opened)
 
     def _local_stacks(self, template: Template, path: Path) -> Iterator[tuple[str, Path]]:

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 from shardlane_cli.common.mappings import INFINITE, UNKNOWN
 from shardlane_cli.lint.inspected import Inspected, Reader
 from shardlane_cli.lint.template import section
-from shardlane_cli.lint.variables import rejected_variable
+from shardlane_cli.lint.variables import may_configure_shardlane, rejected_variable
 
 MAX_READS_PER_S = 5
 """Per shard, shared by all polling readers. A standard mapping polls at least once per second."""
 MIN_RETRIES = 2
-MIN_PARK_RETRIES = 250
+MIN_RECOMMENDED_PARK_RETRIES = 250
 """``KeyedConsumer`` warns below the same two limits."""
 MIN_TIMEOUT_TIMES_MEMORY = 30 * 128
 """In seconds times MB, because Lambda allocates CPU in proportion to memory."""
@@ -57,6 +57,7 @@ WARNINGS = (
     "data-filter",
     "small-function",
     "large-records",
+    "durable-function",
     "vpc",
     "auto-distribution",
     "log-level",
@@ -115,7 +116,7 @@ RULES = {
         "With park, only an outage or a backlog reaches the mapping's limits, and Lambda then "
         "discards healthy records. With stop and drop, both limits keep one record from blocking "
         "its shard until later records expire.",
-        f"With park, set MaximumRetryAttempts to at least {MIN_PARK_RETRIES} and "
+        f"With park, set MaximumRetryAttempts to at least {MIN_RECOMMENDED_PARK_RETRIES} and "
         "MaximumRecordAgeInSeconds to -1. That many retries last about an hour in a local "
         "simulation, but AWS does not document the delay between them. With stop or drop, limit "
         "both, for example to 10 and 3600.",
@@ -151,6 +152,14 @@ RULES = {
         "such a record, and later records of the same key overtake it.",
         f"Lower the stream's MaxRecordSizeInKiB to {MAX_RECORD_KIB}, or read it with a worker. If "
         "no producer sends such records, acknowledge this rule.",
+    ),
+    "durable-function": Rule(
+        "A durable function replays its steps in order, but shardlane retries records in a "
+        "different order on each run. A bad record can receive another record's result and be "
+        "lost.",
+        "Read the stream with a function that has no DurableConfig, and invoke the durable "
+        "function from its record handler. If the function does not use shardlane, acknowledge "
+        "this rule.",
     ),
     "vpc": Rule(
         "A function with a parking table reads it under every failure policy, so it handles no "
@@ -245,6 +254,7 @@ def _problems(
             *_policy_problems(reader),
             *_filter_problems(reader),
             *_size_problems(reader),
+            *_durable_problems(reader),
         )
     ]
     problems += _shared_problems(inspected, other_readers)
@@ -315,7 +325,7 @@ def _policy_problems(reader: Reader) -> Iterator[tuple[str, str]]:
     wrong = []
     if mapping.retries == INFINITE:
         wrong.append("MaximumRetryAttempts is unlimited")
-    elif parks and mapping.retries in range(MIN_PARK_RETRIES):
+    elif parks and mapping.retries in range(MIN_RECOMMENDED_PARK_RETRIES):
         wrong.append(f"MaximumRetryAttempts is {mapping.retries}")
     if mapping.age_s is not UNKNOWN and (mapping.age_s == INFINITE) != parks:
         wrong.append(f"MaximumRecordAgeInSeconds is {mapping.age_s if parks else 'unlimited'}")
@@ -349,6 +359,12 @@ def _size_problems(reader: Reader) -> Iterator[tuple[str, str]]:
         yield "small-function", f"the function has a timeout of {timeout_s} s and {memory_mb} MB"
     if (reader.max_record_kib or 0) > MAX_RECORD_KIB:
         yield "large-records", f"the stream's MaxRecordSizeInKiB is {reader.max_record_kib}"
+
+
+def _durable_problems(reader: Reader) -> Iterator[tuple[str, str]]:
+    has_layer = "shardlane" in reader.layers.lower()
+    if reader.is_durable and (has_layer or may_configure_shardlane(reader.variables)):
+        yield "durable-function", "the function has a DurableConfig and appears to use shardlane"
 
 
 def _metrics_without_dimensions(alarm: dict[str, Any]) -> Iterator[str]:

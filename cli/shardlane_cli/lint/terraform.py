@@ -27,6 +27,7 @@ _NAMES = _SETTINGS | {
     "DestinationConfig.OnFailure": "destination_config.on_failure",
     "ParallelizationFactor": "parallelization_factor",
     "Pattern": "pattern",
+    "DurableConfig": "durable_config",
     "MaxRecordSizeInKiB": "max_record_size_in_kib",
     "MemorySize": "memory_size",
     "Timeout": "timeout",
@@ -107,6 +108,8 @@ def _add_mapping(found: Inspected, plan: Plan, mapping: Resource) -> None:
         max_record_kib=integer(_stream(plan, mapping).get("max_record_size_in_kib")),
         may_be_endless=all(_may_be_unlimited(plan, mapping, values, name) for name in _LIMITS),
         variables=_nested(function, "environment", "variables"),
+        is_durable=bool(_blocks(function.get("durable_config"))),
+        layers=str(function.get("layers")),
     )
     found.readers.append(reader)
 

@@ -8,10 +8,27 @@ from typing import Any
 from shardlane.environment import failure_policy, lot_of
 from shardlane.errors import SettingsError
 from shardlane.support.validation import env_flag
-from shardlane_cli.lint.template import parameter_text
+from shardlane_cli.common.mappings import UNKNOWN
+from shardlane_cli.lint.template import parameter_text, section
 
 _LOT = ("PARKING_TABLE", "PARKING_CONSUMER")
 _POLICIES = ("park", "stop", "drop")
+
+
+def may_configure_shardlane(variables: Any) -> bool:
+    """Whether the variables include shardlane's, or their names are unknown before deployment."""
+    known = section(variables)
+    return variables is UNKNOWN or _is_partial(known) or _configures_shardlane(known)
+
+
+def _configures_shardlane(variables: Mapping[str, Any]) -> bool:
+    """Another library can also have a variable named ``FAILURE_POLICY``."""
+    policy = str(variables.get("FAILURE_POLICY")).strip().lower()
+    return policy in _POLICIES or any(name in variables for name in _LOT)
+
+
+def _is_partial(variables: Mapping[str, Any]) -> bool:
+    return any(str(name).startswith("Fn::") for name in variables)
 
 
 def rejected_variable(variables: Mapping[str, Any]) -> str | None:
@@ -24,12 +41,9 @@ def rejected_variable(variables: Mapping[str, Any]) -> str | None:
         for name, value in variables.items()
         if isinstance(value, str | int | float)
     }
-    if (policy := known.get("FAILURE_POLICY")) is None:
+    if "FAILURE_POLICY" not in known or not _configures_shardlane(variables):
         return None
-    # Another library can have a variable of the same name.
-    if policy.strip().lower() not in _POLICIES and not any(name in variables for name in _LOT):
-        return None
-    is_partial = any(str(name).startswith("Fn::") for name in variables)
+    is_partial = _is_partial(variables)
     placeholders = {name: "unknown" for name in _LOT if name in variables or is_partial}
     try:
         failure_policy(placeholders | known)

@@ -68,7 +68,12 @@ def test_a_finding_of_the_nested_template_itself_fails_the_check(lint, tmp_path)
 
 
 @pytest.mark.parametrize(
-    "function", [{"Fn::GetAtt": ["Functions", "Outputs.Name"]}, {"Fn::ImportValue": "billing"}]
+    "function",
+    [
+        {"Fn::GetAtt": ["Functions", "Outputs.Name"]},
+        {"Fn::ImportValue": "billing"},
+        {"Fn::GetStackOutput": {"StackName": "Billing", "OutputName": "Name"}},
+    ],
 )
 def test_a_function_of_another_stack_is_reported_as_not_checked(function, lint, tmp_path):
     child = {
@@ -81,6 +86,42 @@ def test_a_function_of_another_stack_is_reported_as_not_checked(function, lint, 
     status, lines = lint("--strict")
     assert status == 0
     assert lines[1].startswith("note: S.template.json: Child/M: the function is in another stack")
+
+
+def mapping_on_output(folder, stack_name):
+    """The stack ``Data`` is deployed as ``shop-data``. Both producers have an output ``Arn``."""
+    source = {"Fn::GetStackOutput": {"StackName": stack_name, "OutputName": "Arn"}}
+    app = SynthesizedApp(folder).stack("S", {"M": mapping(EventSourceArn=source)})
+    for name, kind in (("Data", "DynamoDB::Table"), ("Streams", "Kinesis::Stream")):
+        app.stack(name, {"R": resource(kind)}, outputs={"Arn": {"Value": attribute("R")}})
+    manifest = json.loads((folder / "manifest.json").read_text())
+    manifest["artifacts"]["Data"]["properties"]["stackName"] = "shop-data"
+    (folder / "manifest.json").write_text(json.dumps(manifest))
+
+
+@pytest.mark.parametrize("folder", ["", "assembly-Prod"])
+@pytest.mark.parametrize(
+    ("stack_name", "note"),
+    [
+        ("Streams", "0 findings in 1 Kinesis mapping"),
+        ("shop-data", "skipped because its source ARN"),
+        ("Data", "the source is defined elsewhere"),
+    ],
+)
+def test_a_stack_output_is_resolved_by_the_deployed_name(folder, stack_name, note, lint, tmp_path):
+    (tmp_path / folder).mkdir(exist_ok=True)
+    mapping_on_output(tmp_path / folder, stack_name)
+    assert note in lint()[1][0]
+
+
+@pytest.mark.parametrize("manifest", [None, "{", "[]", '{"artifacts": {"Data": 1}}'])
+def test_a_damaged_manifest_leaves_a_stack_output_unresolved(manifest, lint, tmp_path):
+    mapping_on_output(tmp_path, "shop-data")
+    (tmp_path / "manifest.json").unlink()
+    if manifest:
+        (tmp_path / "manifest.json").write_text(manifest)
+    status, lines = lint()
+    assert (status, lines[-1]) == (0, "0 findings in 1 Kinesis mapping")
 
 
 def test_each_mapping_is_counted_once(lint, tmp_path):

@@ -47,6 +47,15 @@ def test_the_policy_of_a_planned_function_is_checked(lint, plan):
     assert "policy-limits" in lint(plan)[1]["careless"]
 
 
+@pytest.mark.parametrize("blocks", [[], [{"execution_timeout": 900, "retention_period": 7}]])
+@pytest.mark.parametrize("name", ["PARKING_TABLE", "OTHER"])
+def test_a_planned_durable_function_that_uses_shardlane_gets_a_warning(blocks, name, lint, plan):
+    environment = [{"variables": {name: "value"}}]
+    change_of(plan, "private")["after"] |= {"durable_config": blocks, "environment": environment}
+    expected = bool(blocks) and name == "PARKING_TABLE"
+    assert ("durable-function" in lint(plan)[1]["defaults"]) == expected
+
+
 def test_every_rule_applies_to_a_plan(lint, plan):
     status, rules, notes = lint(plan)
     modules = ('sound["a.b"]', 'sound["c[0]"]', 'sound["d"]', "unknown", "unset")
