@@ -138,6 +138,8 @@ class Stack:
     """The cloud assembly that contains the stack."""
     parent: tuple[Stack, str] | None = None
     """For a nested stack, its parent and the logical ID of its resource there."""
+    root_path: str = ""
+    """The construct path of this stack or, if it is nested, of its top-level stack."""
 
     @property
     def resources(self) -> Mapping[str, Mapping[str, Any]]:
@@ -149,7 +151,7 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
     """Returns the top-level stacks. Raises ``TemplateError`` if ``folder`` has none."""
     manifest = _read(folder / "manifest.json")
     stacks = [
-        _stack(folder, artifact_id, artifact["properties"])
+        _stack(folder, artifact_id, artifact)
         for artifact_id, artifact in manifest.get("artifacts", {}).items()
         if artifact.get("type") == "aws:cloudformation:stack"
     ]
@@ -176,22 +178,31 @@ def missing_lookups(folder: Path) -> list[str]:
 
 def synthesis_warnings(folder: Path, warning_id: str) -> Iterator[str]:
     """Yields the warnings with this ID that the app has not acknowledged."""
+    for path, text in construct_metadata(folder, "aws:cdk:warning"):
+        if warning_id in text:
+            yield f"{path}: {text}"
+
+
+def construct_metadata(folder: Path, kind: str) -> Iterator[tuple[str, str]]:
+    """Yields the construct path and the data of each metadata entry of this type."""
     for artifact in _read(folder / "manifest.json").get("artifacts", {}).values():
         metadata = artifact.get("metadata", {})
         if (file := artifact.get("additionalMetadataFile")) and (folder / file).is_file():
             metadata |= _read(folder / file)
         for path, entries in metadata.items():
             for entry in entries:
-                if entry.get("type") == "aws:cdk:warning" and warning_id in str(entry.get("data")):
-                    yield f"{path.lstrip('/')}: {entry['data']}"
+                if entry.get("type") == kind:
+                    yield path.lstrip("/"), str(entry.get("data"))
 
 
-def _stack(folder: Path, artifact_id: str, properties: Mapping[str, Any]) -> Stack:
+def _stack(folder: Path, artifact_id: str, artifact: Mapping[str, Any]) -> Stack:
+    properties = artifact["properties"]
     return Stack(
         name=properties.get("stackName", artifact_id),
         template=_read(folder / properties["templateFile"]),
         assets=_assets(folder, artifact_id),
         folder=folder,
+        root_path=artifact.get("displayName", artifact_id),
     )
 
 

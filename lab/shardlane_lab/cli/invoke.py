@@ -44,7 +44,10 @@ def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "environment, layers and timeout from the template. The app's tables, queues and streams "
         "are available and empty. Writes the response to stdout and the logs to stderr.",
     )
-    parser.add_argument("function", help="function name, for example order-latency-efo")
+    parser.add_argument(
+        "function",
+        help="function name, such as order-latency-efo, or the function's construct ID or path",
+    )
     parser.add_argument(
         "event",
         type=Path,
@@ -73,6 +76,7 @@ def _partition_key(text: str) -> str:
 
 
 def execute_invoke(given: argparse.Namespace) -> int:
+    from shardlane_lab.aws.function_lookup import find_function
     from shardlane_lab.aws.template import read_supported
     from shardlane_lab.cli.local_warnings import report, report_skipped_dependencies
 
@@ -82,10 +86,11 @@ def execute_invoke(given: argparse.Namespace) -> int:
         arrived_at(content, 0)
     if given.assembly is None:
         _note("Synthesizing the CDK app …")
-    deployed = read_supported(assembly_folder(given))
+    folder = assembly_folder(given)
+    deployed = read_supported(folder)
     if given.assembly is None:
         _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
-    function = deployed.function(given.function)
+    function = find_function(deployed, folder, given.function)
     report([function], given.assembly, given.context or ())
     report_skipped_dependencies(deployed)
 
