@@ -11,6 +11,7 @@ from functools import cached_property
 from itertools import islice
 from typing import Any
 
+from shardlane_lab.aws.blocking import finish_in_thread
 from shardlane_lab.aws.sandbox import system_wall_ms
 from shardlane_lab.metric import Datum, Dimensions, Observer, dimensions, per_minute
 
@@ -96,6 +97,7 @@ class CloudWatchFeed:
         self._lines: dict[str, deque[dict[str, Any]]] = {}
         self._data: list[Datum] = []
         self._streams: set[str] = set()
+        self._publishing = asyncio.Lock()
 
     @cached_property
     def _logs(self) -> Any:
@@ -122,10 +124,11 @@ class CloudWatchFeed:
             await self.publish()
 
     async def publish(self) -> None:
-        """Publishes everything that is buffered now."""
-        lines, self._lines = self._lines, {}
-        data, self._data = self._data, []
-        await asyncio.to_thread(self._send, lines, data)
+        """Returns when everything so far is published, including what another call is sending."""
+        async with self._publishing:
+            lines, self._lines = self._lines, {}
+            data, self._data = self._data, []
+            await finish_in_thread(self._send, lines, data)
 
     def _send(self, lines: Mapping[str, Iterable[dict[str, Any]]], data: list[Datum]) -> None:
         for function_name, events in lines.items():
@@ -177,7 +180,7 @@ class QueueMetrics:
         """Reports to ``observer`` periodically until it is canceled."""
         while True:
             for queue in queues:
-                depth = await asyncio.to_thread(self._depth, queue)
+                depth = await finish_in_thread(self._depth, queue)
                 for datum in self.data(queue, depth, system_wall_ms()):
                     observer(datum)
             await asyncio.sleep(QUEUE_INTERVAL_S)

@@ -20,6 +20,7 @@ from botocore.exceptions import ClientError, ParamValidationError
 
 from shardlane_cli.common.text import printable
 from shardlane_lab.aws.batches import object_key
+from shardlane_lab.aws.blocking import finish_in_thread
 from shardlane_lab.aws.cloudwatch import Client
 from shardlane_lab.aws.mapping import Destination
 from shardlane_lab.aws.sandbox import LOCAL_REGION
@@ -245,7 +246,7 @@ def destination(arn: str, mapping_uuid: str, client: Client) -> Destination:
     send = _sender(arn, mapping_uuid, client)
 
     async def deliver(message: dict[str, Any]) -> None:
-        await asyncio.to_thread(send, message)
+        await finish_in_thread(send, message)
 
     return deliver
 

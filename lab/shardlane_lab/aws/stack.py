@@ -19,6 +19,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from shardlane_lab.aws.blocking import finish_in_thread
 from shardlane_lab.aws.cloudwatch import CloudWatchFeed, LogPlace, QueueMetrics, embedded_data
 from shardlane_lab.aws.functions import LocalFunction, OnLog
 from shardlane_lab.aws.lambda_api import LambdaApi, Mapped
@@ -149,7 +150,7 @@ class LocalStack:
     async def _start_aws(self) -> None:
         self._stack.push_async_callback(self._aws.stop)
         await self._aws.start(self._options.aws_port)
-        created = await asyncio.to_thread(create_resources, self._template.others, self._aws.client)
+        created = await finish_in_thread(create_resources, self._template.others, self._aws.client)
         self._run(self._feed.run())
         queues = [each.name for each in created if each.type == "AWS::SQS::Queue"]
         if queues:
@@ -240,7 +241,7 @@ class LocalStack:
     async def _destination(self, spec: MappingSpec) -> Destination | None:
         if spec.on_failure is None:
             return None
-        return await asyncio.to_thread(destination, spec.on_failure, spec.uuid, self._aws.client)
+        return await finish_in_thread(destination, spec.on_failure, spec.uuid, self._aws.client)
 
     async def _play(self, schedule: ScheduleSpec) -> None:
         """Invokes a function on its schedule. A failure is logged and does not stop the
