@@ -50,10 +50,10 @@ def test_an_earlier_failure_bars_more() -> None:
 
 
 def test_a_later_failure_bars_no_less() -> None:
-    schedule = Schedule("abcb")
-    assert [schedule.take() for _ in range(3)] == [0, 1, 2]
+    schedule = Schedule("abbc")  # Position 2 waits between the two failures.
+    assert [schedule.take() for _ in range(3)] == [0, 1, 3]
     schedule.fail(0)
-    schedule.fail(2)
+    schedule.fail(3)
     schedule.settle(1)
     assert schedule.take() is None
     assert schedule.unsettled() == [0, 2, 3]
