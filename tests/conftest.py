@@ -16,7 +16,7 @@ from hypothesis import settings
 
 from tests.stacks.cloud_assembly import synthesized_once
 
-pytest_plugins = ["tests.support.process_guards"]
+pytest_plugins = ["tests.support.interruptions", "tests.support.process_guards"]
 
 # A shell ignores Ctrl-C for what it starts in the background, and that is inherited; some tests
 # stop a run with it.

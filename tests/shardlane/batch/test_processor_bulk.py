@@ -71,6 +71,7 @@ def test_one_record_that_looks_like_an_outage_does_not_block_the_shard_forever()
     assert (table.rows, app.parked()) == ([0, 1, 3], {"c": 1})
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_call_that_hangs_is_repeated_one_record_at_a_time():
     app = Deployment(bulk_size=4)
 

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 import logging
-import time
+import threading
 import weakref
 
 import pytest
@@ -115,13 +115,14 @@ def test_a_batch_is_freed_in_lambda(monkeypatch, tmp_path):
     assert surviving_events(one) == 0
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_batch_is_freed_after_a_call_was_interrupted():
     clock = SteppedClock()
 
     def hang(record):
         if not record.json():
             clock.now_s += 0.16
-            time.sleep(60)
+            threading.Event().wait(60)
 
     assert surviving_events(hang, left_ms=200, clock=clock) == 0
 

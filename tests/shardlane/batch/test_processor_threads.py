@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardlane import Backoff, FailurePolicy, KeyedBatchProcessor, Record
+from shardlane.batch.state import Batch
 from tests.support.entries import Context, event_of, reported
 from tests.support.stepped_clock import SteppedClock
 
@@ -73,13 +74,21 @@ def test_one_key_runs_in_order_and_never_twice_at_once() -> None:
         assert order[key] == [number for number, each in enumerate(keys) if each == key]
 
 
-def test_a_failure_lets_earlier_records_finish_and_no_later_one_start() -> None:
-    failed, started = threading.Event(), []
+def test_a_failure_lets_earlier_records_finish_and_no_later_one_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    failed, started, record_failure = threading.Event(), [], Batch.record_failure
+
+    def record_and_signal(*args: Any, **kwargs: Any) -> None:
+        """Until the batch has recorded the failure, a later record may still start."""
+        record_failure(*args, **kwargs)
+        failed.set()
+
+    monkeypatch.setattr(Batch, "record_failure", record_and_signal)
 
     def handler(record: Record) -> None:
         started.append(place(record))
         if place(record) == 1:
-            failed.set()
             raise RuntimeError("boom")
         if place(record) == 0:
             assert failed.wait(PATIENCE_S)
@@ -130,6 +139,7 @@ def test_a_handler_that_overruns_is_reported_and_settles_nothing_later() -> None
 
 
 @pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_handler_that_hangs_is_dropped(workers: int) -> None:
     clock, release = SteppedClock(), threading.Event()
 

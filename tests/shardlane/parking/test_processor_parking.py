@@ -470,6 +470,7 @@ def overrunning(driver_name: str, release: threading.Event, clock: SteppedClock)
 
 
 @pytest.mark.parametrize(("name", "workers"), [("thread", 1), ("threads", 4), ("event loop", 4)])
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_handler_that_hangs_is_parked_with_the_reason(
     name: str, workers: int, store: MemoryParkingStore
 ) -> None:
@@ -484,6 +485,7 @@ def test_a_handler_that_hangs_is_parked_with_the_reason(
     assert "HandlerTimeout: the handler was still running" in store_reasons(store, "a")[0][0]
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
     store: MemoryParkingStore,
 ) -> None:

@@ -61,6 +61,7 @@ def test_the_handler_runs_on_the_calling_thread(policy):
 @pytest.mark.parametrize(
     ("hang", "scheduled"), [(wait, False), (backtrack, False), (swallow, False), (swallow, True)]
 )
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_hanging_handler_is_parked_with_the_line_where_it_hung(hang, scheduled):
     app = Deployment(latency_metric=scheduled)
     assert reported(hanging(app, hang)(event_of("abc"), Context(600))) == 2
@@ -69,6 +70,7 @@ def test_a_hanging_handler_is_parked_with_the_line_where_it_hung(hang, scheduled
     assert f"in {hang.__name__}" in parked.traceback
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_the_applications_alarm_is_left_alone():
     def own(number, frame):
         raise AssertionError("too early")
@@ -90,6 +92,7 @@ def test_an_alarm_that_the_handler_sets_is_left_alone():
     assert (signal.getsignal(signal.SIGALRM), signal.alarm(0) > 0) == (print, True)
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_redrive_interrupts_a_hanging_handler():
     app = Deployment()
     app.function(lambda record: 1 / 0)(event_of("b"), Context())
@@ -157,6 +160,7 @@ def test_the_entrypoint_supplies_the_deadline_if_the_function_omits_the_context(
     assert reported(function(event_of("abc"), Context())) == 2
 
 
+@pytest.mark.usefixtures("interrupts_only_hangs")
 def test_a_record_is_not_dropped_for_the_time_of_the_functions_own_setup():
     app, context = Deployment(policy=lambda lot: FailurePolicy.drop()), Context(3_000)
 

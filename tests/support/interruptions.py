@@ -1,0 +1,30 @@
+"""Makes tests of the deadline's timer independent of the machine's speed."""
+
+import re
+import signal
+import threading
+
+import pytest
+
+_HANGS = (threading.Condition.wait.__code__, re.match.__code__)
+_RESEND_S = 0.05
+
+
+@pytest.fixture
+def interrupts_only_hangs(monkeypatch):
+    """Postpone the timer's signal until the handler hangs in ``Event.wait`` or ``re.match``.
+
+    The timer runs in real time even if the processor has a stepped clock. On a busy machine, it
+    would otherwise interrupt a call that precedes the one that the test lets hang.
+    """
+    from shardlane.batch.deadline.timer import Alarm
+
+    handle = Alarm._handle
+
+    def handle_if_hanging(alarm, number, frame):
+        if frame.f_code in _HANGS:
+            handle(alarm, number, frame)
+        if number != signal.SIGALRM:  # Only that signal repeats by itself.
+            threading.Timer(_RESEND_S, signal.pthread_kill, (threading.get_ident(), number)).start()
+
+    monkeypatch.setattr(Alarm, "_handle", handle_if_hanging)
