@@ -2,8 +2,8 @@
 source mapping, and behind one with enhanced fan-out.
 
 Records are processed in order for each partition key. Each record adds an entry to a latency log
-line and publishes two metric values. A record that is not part of the test load fails, and the
-reason is logged.
+line and, unless it is redriven, publishes two metric values. A record fails if its payload lacks
+``seq`` or ``sent_ms``, and the reason is logged.
 """
 
 from __future__ import annotations
@@ -17,7 +17,13 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import BadEvent, KeyedBatchProcessor, Record, failure_policy
 from shardlane.clock import SystemClock
-from shardlane.measurement.latency import MESSAGE, load_payload_of, log_fields_of, sample_of
+from shardlane.measurement.latency import (
+    MESSAGE,
+    are_redriven,
+    load_payload_of,
+    log_fields_of,
+    sample_of,
+)
 from shardlane.telemetry import BatchMetrics
 
 LABEL = os.environ["LABEL"]
@@ -50,11 +56,14 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
         return {"batchItemFailures": []}
 
     samples: list[dict[str, Any]] = []
+    redriven = are_redriven(records)
 
     def record_handler(record: Record) -> None:
         recv_ms = clock.wall_ms()
         payload = load_payload_of(record)
-        sample = sample_of(record, payload, label=LABEL, recv_ms=recv_ms, batch=len(records))
+        sample = sample_of(
+            record, payload, label=LABEL, recv_ms=recv_ms, batch=len(records), redriven=redriven
+        )
         samples.append(sample if LOG_KEYS else sample | {"key": None})
         if payload.handle_ms:
             clock.sleep_s(payload.handle_ms / 1000)
@@ -71,12 +80,14 @@ def publish_samples(samples: list[dict[str, Any]]) -> None:
     CloudWatch."""
     for fields in log_fields_of(samples):
         logger.info(MESSAGE, extra={MESSAGE: fields})
-    for sample in samples:
+    # A redriven record's delay is the time that it was parked, which has its own metric.
+    from_stream = [sample for sample in samples if not sample["redriven"]]
+    for sample in from_stream:
         # Each value compares the clocks of two machines, so it can be negative.
         for name, start_ms, end_ms in (
             ("ArrivalToReceive", sample["arrival_ms"], sample["recv_ms"]),
             ("SendToArrival", sample["sent_ms"], sample["arrival_ms"]),
         ):
             metrics.add_metric(name, MetricUnit.Milliseconds, end_ms - start_ms)
-    if samples:
+    if from_stream:
         metrics.flush_metrics()

@@ -32,9 +32,10 @@ from shardlane_lab.dashboard import (
 )
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment import file as experiment_file
-from shardlane_lab.experiment.record import Journal, write_run
+from shardlane_lab.experiment.record import Journal, read_run, write_run
 from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.metric import Datum, dimensions, per_minute
+from shardlane_lab.report.figures import figures
 from tests.lab.aws.synthesized_app import SynthesizedApp
 from tests.lab.report.seeded_run import seeded_run
 from tests.lab.report.test_reports import Outline
@@ -261,12 +262,21 @@ def test_a_run_in_virtual_time_fills_its_widgets(assembly: Path, tmp_path: Path)
     assert [each for each in wanted if not any(title.startswith(each) for title in filled)] == []
 
 
-def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(assembly, tmp_path):
+@pytest.fixture(scope="module")
+def parked_key_run(tmp_path_factory):
+    """The folder and the result of a shortened ``parked-key`` experiment."""
+    folder = tmp_path_factory.mktemp("parked-key")
     chosen = experiment_file.load(experiment_file.find("parked-key")).shortened(480.0)
-    load = chosen.load.model_copy(update={"keys": 10})
-    run = play(Journal(tmp_path), chosen.model_copy(update={"load": load}), SimulatedRun)
+    load = chosen.load.model_copy(update={"keys": 10, "rate_per_s": 0.2})
+    return folder, play(Journal(folder), chosen.model_copy(update={"load": load}), SimulatedRun)
+
+
+def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(
+    assembly, parked_key_run
+):
+    folder, run = parked_key_run
     shown = read_dashboard(assembly)
-    metrics = run_metrics(assembly, tmp_path, shown.metrics)
+    metrics = run_metrics(assembly, folder, shown.metrics)
     lines = {widget.title: drawn_lines(widget, metrics) for widget in shown.widgets}
     assert [list(values.values()) for _, values in lines["Parked keys"]] == [
         [0, 1, 1, 1, 1, 1, 1, 0]
@@ -279,6 +289,32 @@ def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(ass
         handled = [each for each in run.samples if each.label == label]
         assert sorted(each.seq for each in handled) == list(range(96))
         assert [each.seq for each in handled if each.key == "key-3"] == list(range(3, 96, 10))
+        assert {each.key for each in handled if each.redriven} == {"key-3"}
+
+
+def test_redriven_records_are_not_in_the_latency_graphs(assembly, parked_key_run):
+    folder, run = parked_key_run
+    assert max(each.arrival_to_receive_ms for each in run.samples) > 60_000
+    shown = read_dashboard(assembly)
+    metrics = run_metrics(assembly, folder, shown.metrics)
+    median, tail = (
+        {line.label: values.values() for line, values in drawn_lines(widget, metrics)}
+        for widget in shown.widgets
+        if widget.title.startswith("Arrival to receive")
+    )
+    assert max(median["lambda-efo"]) < min(median["lambda-standard"])
+    assert max(max(values) for values in tail.values()) < 10_000
+
+
+def test_the_report_counts_redriven_records_without_calling_them_fitted(parked_key_run):
+    folder, _ = parked_key_run
+    standard, efo = figures(read_run(folder)).consumers
+    for consumer in (standard, efo):
+        assert (consumer.received.value, consumer.missing.value) == (96, 0)
+        for times in (consumer.latency, consumer.send_to_receive):
+            assert times["p99"].value > 60_000
+            assert (times["p99"].basis, times["max"].basis) == ("predicted", "predicted")
+    assert efo.latency["p50"].basis == "calibrated"
 
 
 @pytest.mark.long("starts the local AWS services in a process of their own")
@@ -398,6 +434,13 @@ def test_a_dashboard_is_previewed_without_metrics(preview):
     assert code == 0
     assert "Preview without metrics" in page
     assert "&lt;silent&gt; <b>Not evaluated locally</b>" in page
+
+
+def test_the_command_says_that_it_is_synthesizing(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "cdk.json").write_text(json.dumps({"app": "exit 1"}), encoding="utf-8")
+    assert main(["dashboard"]) == 2
+    assert capsys.readouterr().err.startswith("Synthesizing the CDK app …\n")
 
 
 def test_every_refreshes_the_page_until_it_is_interrupted(preview, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import time
 import webbrowser
 from functools import partial
@@ -66,6 +67,8 @@ def execute_dashboard(given: argparse.Namespace) -> int:
     from shardlane_lab.dashboard import read_dashboard, write_dashboard
 
     _validate(given)  # before synthesis, which takes seconds
+    if given.assembly is None:
+        print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given)
     dashboard = read_dashboard(assembly, given.name)
     out: Path = given.out or (given.run or Path("out")) / "dashboard.html"

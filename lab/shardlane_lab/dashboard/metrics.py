@@ -110,10 +110,10 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
 
 def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
     """Derives the latency metric from the samples, because simulated functions do not publish
-    it."""
+    it. Like the deployed functions, it leaves out redriven records."""
     where = {dict(each.dimensions)["label"]: each for each in lacking}
     for sample in run.samples:
-        if sample.label in where:
+        if sample.label in where and not sample.redriven:
             metric, taken_ms = where[sample.label], sample.arrival_to_receive_ms
             named = (metric.namespace, metric.name, metric.dimensions)
             yield Datum(*named, taken_ms, sample.recv_ms, "Milliseconds")

@@ -104,11 +104,15 @@ class Receiver:
     """``Collector.tell``, or a function that forwards events to it from a child process."""
     now_ms: Callable[[], float]
 
-    async def handle(self, record: Record, batch: int, recv_ms: float) -> float:
+    async def handle(
+        self, record: Record, batch: int, recv_ms: float, *, redriven: bool = False
+    ) -> float:
         """Waits for the record's ``handle_ms``, reports its sample and returns the end time. Raises
         ``BadRecord`` if the record cannot be parsed."""
         load = load_payload_of(record)
-        values = sample_of(record, load, label=self.label, recv_ms=recv_ms, batch=batch)
+        values = sample_of(
+            record, load, label=self.label, recv_ms=recv_ms, batch=batch, redriven=redriven
+        )
         if load.handle_ms:
             await asyncio.sleep(load.handle_ms / 1000)
             recv_ms = values["done_ms"] = self.now_ms()

@@ -50,6 +50,8 @@ class Sample:
     sequence_number: str | None = None
     scheduled_ms: float | None = None
     done_ms: float | None = None
+    redriven: bool | None = None
+    """True if the record came from the parking lot, so that its latency includes the wait there."""
 
     @property
     def arrival_to_receive_ms(self) -> float:

@@ -15,6 +15,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.batch.embedded import process_on_running_loop
 from shardlane.batch.host import Host
+from shardlane.measurement.latency import are_redriven
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
 from shardlane.telemetry import BatchMetrics
@@ -164,11 +165,14 @@ class ParkingOrderLatency:
 
         @processor.entrypoint
         def function(event: Any, context: Any) -> Any:
+            entries = event["Records"]
+            redriven = are_redriven(entries)
+
             async def record_handler(record: Record) -> None:
                 now_ms = environment.wall_ms()
                 if self._rejects(record, now_ms):
                     raise ValueError("the handler rejects this key")
-                await receiver.handle(record, len(event["Records"]), now_ms)
+                await receiver.handle(record, len(entries), now_ms, redriven=redriven)
 
             return process_partial_response(event, record_handler, processor, context)
 

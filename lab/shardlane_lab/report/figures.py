@@ -6,13 +6,14 @@ Each figure has a basis, which states where it comes from:
 - ``calibrated``: it is drawn from the published distribution, so agreement with that proves
   nothing. This applies to the fan-out delay, the put delay and a standard mapping's rare long
   waits.
-- ``predicted``: it results from simulated polling, throttling or batching, so agreement supports
-  the model.
+- ``predicted``: it results from simulated polling, throttling, batching or parking, so agreement
+  supports the model.
 - ``local``: the run did not use the published delays.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -233,12 +234,14 @@ def _consumer(
             consumer.kind,
             [each.arrival_to_receive_ms for each in samples],
             published.arrival_to_receive.get(label, {}),
+            redriven=[each.arrival_to_receive_ms for each in samples if each.redriven],
         ),
         send_to_receive=_statistics(
             record,
             consumer.kind,
             [each.send_to_receive_ms for each in samples if each.seq],
             {} if median is None else {"p50": median},
+            redriven=[each.send_to_receive_ms for each in samples if each.seq and each.redriven],
         ),
         first_send_to_receive_ms=min(firsts, default=None),
         batches={
@@ -256,19 +259,25 @@ def _consumer(
 
 
 def _statistics(
-    record: RunRecord, kind: Kind | None, values: Iterable[float], published: Mapping[str, float]
+    record: RunRecord,
+    kind: Kind | None,
+    values: Iterable[float],
+    published: Mapping[str, float],
+    redriven: Iterable[float] = (),
 ) -> Statistics:
-    """A ``kind`` of None means that the values are the times from send to arrival."""
+    """A ``kind`` of None means that the values are the times from send to arrival. ``redriven``
+    repeats the values that include time in the parking lot, which no distribution supplies."""
     found = distribution(values)
-    drawn = kind is None or kind in FAN_OUT
-    return {
-        name: beside(
-            None if found is None else value_of(found, name),
-            basis_of(record, drawn=drawn or (kind == "lambda-standard" and name in ("p99", "max"))),
-            published.get(name),
-        )
-        for name in STATISTICS
-    }
+    shortest_redriven = min(redriven, default=math.inf)
+
+    def figure(name: str) -> Figure:
+        value = None if found is None else value_of(found, name)
+        is_rare_wait = kind == "lambda-standard" and name in ("p99", "max")
+        includes_parking = value is not None and value >= shortest_redriven
+        drawn = (kind is None or kind in FAN_OUT or is_rare_wait) and not includes_parking
+        return beside(value, basis_of(record, drawn=drawn), published.get(name))
+
+    return {name: figure(name) for name in STATISTICS}
 
 
 def value_of(found: Distribution, name: str) -> float:

@@ -19,7 +19,7 @@ FEW = 100
 MARK = "†"
 MARK_NOTE = (
     f"{MARK} Drawn from a distribution fitted to the published figures. Unmarked values result "
-    "from polling, throttling and batching during the run."
+    "from polling, throttling, batching and parking during the run."
 )
 
 _READERS: dict[Kind, str] = {

@@ -52,7 +52,7 @@ def sample(seq: int, shard_id: str = SHARD) -> dict[str, Any]:
     ],
 )
 def test_anything_else_is_refused_with_the_reason(payload: object, reason: str) -> None:
-    with pytest.raises(BadRecord, match=reason):
+    with pytest.raises(BadRecord, match=f'{reason}.*; expected .* "seq" and "sent_ms"'):
         load_payload_of(record(payload))
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Any, NamedTuple
 
+from shardlane.batch.events.records import marker_of
 from shardlane.errors import BadRecord
 from shardlane.record import Record
 
@@ -21,6 +22,7 @@ MOST_RECORDS_PER_LINE = 500
 """Such a line is about 70 kB, below the 256 kB quota for an event in PutLogEvents."""
 MOST_HANDLE_MS = 60_000.0
 """The longest handler duration that a load record can request."""
+_EXPECTED = 'expected a JSON object with the numbers "seq" and "sent_ms" (epoch milliseconds)'
 
 
 class LoadPayload(NamedTuple):
@@ -35,7 +37,13 @@ class LoadPayload(NamedTuple):
 
 def load_payload_of(record: Record) -> LoadPayload:
     """Raises ``BadRecord`` if the payload is invalid. The message never quotes the payload."""
-    payload = record.json()
+    try:
+        return _parse_payload(record.json())
+    except BadRecord as error:
+        raise BadRecord(f"{error}; {_EXPECTED}") from error
+
+
+def _parse_payload(payload: object) -> LoadPayload:
     if not isinstance(payload, dict):
         raise BadRecord(f"the payload is a JSON {type(payload).__name__}, not an object")
     seq = _number(payload, "seq")
@@ -52,13 +60,24 @@ def load_payload_of(record: Record) -> LoadPayload:
     )
 
 
+def are_redriven(entries: Iterable[object]) -> bool:
+    """Returns whether ``entrypoint`` took an event's ``Records`` from the parking lot."""
+    return any("replay" in marker_of(entry) for entry in entries)
+
+
 def sample_of(
-    record: Record, load: LoadPayload, *, label: str, recv_ms: float, batch: int
+    record: Record,
+    load: LoadPayload,
+    *,
+    label: str,
+    recv_ms: float,
+    batch: int,
+    redriven: bool = False,
 ) -> dict[str, Any]:
     """Returns the latency sample of one record.
 
     ``label`` names the consumer, ``recv_ms`` is when its handler was called, and ``batch`` is the
-    number of records in the batch.
+    number of records in the batch. ``redriven`` marks a record that came from the parking lot.
     """
     return {
         "label": label,
@@ -71,6 +90,7 @@ def sample_of(
         "key": record.partition_key,
         "shard_id": record.shard_id,
         "sequence_number": record.sequence_number,
+        "redriven": redriven or None,  # None keeps the column out of the log line.
     }
 
 

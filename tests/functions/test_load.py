@@ -20,7 +20,7 @@ from shardlane import BadEvent
 from shardlane.measurement.load import POISON, LoadPlan, send
 from shardlane_lab.virtual_time import EPOCH_MS, run_virtual, wall_ms
 
-HANDLER = Path(__file__).parents[3] / "functions" / "load" / "handler.py"
+HANDLER = Path(__file__).parents[2] / "functions" / "load" / "handler.py"
 START_MS = EPOCH_MS
 
 

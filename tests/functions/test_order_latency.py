@@ -17,8 +17,11 @@ import pytest
 
 from shardlane import BadEvent
 from shardlane.measurement.latency import samples_in_text
+from shardlane.parking.keys import key_hash
+from shardlane.parking.redrive import redrive_event
+from tests.shardlane.parking.lots import TABLE, dynamodb_store
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 HANDLER = ROOT / "functions" / "order_latency" / "handler.py"
 EVENTS = ROOT / "tests" / "events"
 NOW_MS = 1_780_000_000_500.0
@@ -155,6 +158,36 @@ def test_a_bad_record_fails_alone_with_its_reason(function: Function) -> None:
     (warning,) = [line for line in output.logs if line["level"] == "WARNING"]
     assert warning["shardlane"]["failures"][0]["sequence_number"] == bad
     assert "kinesis.data is not base64" in warning["shardlane"]["failures"][0]["reason"]
+
+
+def test_a_foreign_payload_fails_with_the_fields_that_it_needs(function):
+    console = event("standard")
+    console["Records"][0]["kinesis"]["data"] = base64.b64encode(b"Hello, this is a test").decode()
+    response, output = function(console)
+    assert response["batchItemFailures"]
+    (warning,) = [line for line in output.logs if line["level"] == "WARNING"]
+    reason = warning["shardlane"]["failures"][0]["reason"]
+    assert 'expected a JSON object with the numbers "seq" and "sent_ms"' in reason
+    assert "Hello" not in reason
+
+
+def test_a_redriven_record_is_logged_but_not_in_the_latency_metrics(monkeypatch):
+    batch = event("several-keys")
+    batch["Records"][1]["kinesis"]["data"] = base64.b64encode(b"not test load").decode()
+    with dynamodb_store():
+        function = Function(
+            monkeypatch,
+            FAILURE_POLICY="park",
+            PARKING_TABLE=TABLE,
+            PARKING_CONSUMER="lambda-efo",
+            AWS_DEFAULT_REGION="eu-west-1",
+        )
+        response, _ = function(batch)  # parks both of Bob's records
+        assert response == {"batchItemFailures": []}
+        _, output = function(redrive_event([key_hash("bob")], skip_first="not test load"))
+    marks = {sample["seq"]: sample.get("redriven") for sample in output.samples}
+    assert marks == {0: None, 2: None, 3: None, 5: None, 4: True}
+    assert len(output.values("ArrivalToReceive")) == len(output.values("SendToArrival")) == 4
 
 
 def test_a_key_is_measured_in_order(function: Function) -> None:
