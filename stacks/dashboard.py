@@ -9,6 +9,7 @@ from aws_cdk import aws_cloudwatch as cloudwatch
 from aws_cdk import aws_s3 as s3
 from aws_cdk import aws_sqs as sqs
 
+from stacks.console_url import add_console_url
 from stacks.constructs.alarms import AlarmGroup
 from stacks.constructs.dashboard import (
     SectionedDashboard,
@@ -16,7 +17,6 @@ from stacks.constructs.dashboard import (
     graph,
     iterator_age_graph,
     parking_graphs,
-    percentile_graph,
     queue_graphs,
     throttle_graphs,
     throughput_graphs,
@@ -87,7 +87,8 @@ class StageDashboard(SectionedDashboard):
         stream = watched[0].stream_name
         self._section(
             "Latency",
-            *(_latency_graph(settings, label) for label in consumers),
+            _latency_graph(settings, list(consumers), ["p50"]),
+            _latency_graph(settings, list(consumers), ["p99", "p90"]),
             iterator_age_graph(watched),
         )
         self._section("Parking lot", *parking_graphs(watched))
@@ -104,12 +105,26 @@ class StageDashboard(SectionedDashboard):
         if settings.worker.image:
             self._section("Workers", *_worker_graphs(stream, stage.worker_name))
         CfnOutput(stack, "DashboardName", value=name)
+        path = f"cloudwatch/home?region={stack.region}#dashboards:name={name}"
+        add_console_url(stack, "DashboardUrl", path)
 
 
-def _latency_graph(settings: StageSettings, label: str) -> cloudwatch.GraphWidget:
-    dimensions = {"service": settings.service_name, "label": label}
-    latency = metric(settings.metrics_namespace, "ArrivalToReceive", dimensions)
-    return percentile_graph(f"Arrival to receive (ms): {label}", latency)
+def _latency_graph(
+    settings: StageSettings, labels: Sequence[str], percentiles: Sequence[str]
+) -> cloudwatch.GraphWidget:
+    """Shows all consumers on one axis."""
+    lines = [
+        metric(
+            settings.metrics_namespace,
+            "ArrivalToReceive",
+            {"service": settings.service_name, "label": label},
+            label=label if len(percentiles) == 1 else f"{label} {percentile}",
+            statistic=percentile,
+        )
+        for percentile in percentiles
+        for label in labels
+    ]
+    return graph(f"Arrival to receive (ms): {' and '.join(percentiles)}", lines)
 
 
 def _cost_graph(consumers: Sequence[Watched], memory_mb: Sequence[int]) -> cloudwatch.GraphWidget:

@@ -130,7 +130,7 @@ def test_a_single_stack_stage_replaces_at_most_its_dashboard(
     types = {each.type for each in replaced(before, otherwise)}
     assert types - VERSIONED == expected
     assert conflicts(before, otherwise) == []
-    assert set(before.outputs) == set(otherwise.outputs)
+    assert set(before.outputs) | {"DashboardUrl"} == set(otherwise.outputs)
 
 
 @pytest.fixture(scope="module")
