@@ -16,7 +16,7 @@ from shardlane_cli.main import parser as shardlane_parser
 from shardlane_lab.cli.main import parser as lab_parser
 from tests.e2e.docs.blocks import ROOT
 
-SHELL_TOOLS = {".", "cat", "cd", "cp", "export", "git", "jq", "mkdir", "source"}
+SHELL_TOOLS = {".", "cat", "cd", "cp", "export", "git", "jq", "mkdir", "sed", "source"}
 CDK_COMMANDS = {"bootstrap", "deploy", "destroy", "diff", "synth"}
 
 
