@@ -54,7 +54,7 @@ def _classify(
     for rule in rules:
         if (verdict := rule(error)) is not None:
             return bool(verdict)
-    verdicts = {_classify(each, rules, seen, depth + 1) for each in _wrapped(error)} - {None}
+    verdicts = {_classify(each, rules, seen, depth + 1) for each in wrapped_errors(error)} - {None}
     if verdicts:
         # A group with an outage and a data error is an outage until only the data error remains.
         return True in verdicts
@@ -62,7 +62,8 @@ def _classify(
     return "OperationalError" in _class_names(error) or None
 
 
-def _wrapped(error: Exception) -> Iterator[Exception]:
+def wrapped_errors(error: Exception) -> Iterator[Exception]:
+    """Return the exceptions that ``error`` directly wraps or groups."""
     # SQLAlchemy has ``orig``, urllib and urllib3 have ``reason``, and requests uses ``args``.
     found = [_attribute(error, "orig"), _attribute(error, "reason"), *error.args, cause_of(error)]
     if isinstance(error, ExceptionGroup):
@@ -138,13 +139,18 @@ _SQLSTATE_OUTAGES = (
 )
 
 
-def _sqlstate(error: Exception) -> bool | None:
-    if _attribute(error, "connection_invalidated") is True:  # SQLAlchemy
-        return True
+def sqlstate_of(error: Exception) -> str | None:
+    """Return the SQLSTATE of a database driver's error, if it has one."""
     state = _attribute(error, "sqlstate") or _attribute(error, "pgcode")
     if state is None and error.args and _is_from(error, "pg8000", "pyodbc"):
         state = error.args[0].get("C") if isinstance(error.args[0], dict) else error.args[0]
-    if isinstance(state, str) and len(state) == 5:
+    return state if isinstance(state, str) and len(state) == 5 else None
+
+
+def _sqlstate(error: Exception) -> bool | None:
+    if _attribute(error, "connection_invalidated") is True:  # SQLAlchemy
+        return True
+    if state := sqlstate_of(error):
         return state.startswith(_SQLSTATE_OUTAGES)
     if "InterfaceError" in _class_names(error) and _attribute(error, "orig") is None:
         return bool(re.search("connection (already|is) closed|network error", str(error))) or None

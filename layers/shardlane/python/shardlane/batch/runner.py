@@ -30,6 +30,7 @@ from shardlane.batch.recovery.notes import Notebook
 from shardlane.batch.recovery.resume import Recovery
 from shardlane.batch.scheduling.bulk import BulkCalls
 from shardlane.batch.state import Batch
+from shardlane.batch.transactions import TransactionCheck
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import BadEvent, SettingsError
 from shardlane.handling.blockers import Blockers
@@ -95,6 +96,7 @@ class Runner:
         self._credit = Credit(partial(elapsed_s, self.clock))
         self._extra_attempts = ExtraAttempts(policies, self._credit.now_s)
         self._suspicion = Suspicion()
+        self._transactions = TransactionCheck(logger)
         self.redrive_candidates: set[tuple[str, int]] = set()
         self._succeeded_ms: dict[object, float] = {}
         """The last success of each handler on each stream, which may each have their own sink."""
@@ -253,6 +255,7 @@ class Runner:
             batch.budget.invocation.is_in_handlers = False
         if batch.has_overtaken:
             self.logger.warning(OVERTAKEN_WARNING)
+        self._transactions.after_calls(batch, is_aborted=dispatcher.has_aborted_transaction)
 
     def _run_without_loop(self, dispatcher: Dispatcher, call: Call, workers: int) -> None:
         if self.workers > 1:

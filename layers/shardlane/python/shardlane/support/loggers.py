@@ -27,6 +27,11 @@ class _FormattingLogger:
     def warning(self, msg: Any, /, *args: Any, extra: Any = None) -> None:
         self._log("warning", msg % args if args else msg, extra)
 
+    def error(self, msg: Any, /, *args: Any, extra: Any = None) -> None:
+        """A logger is required to have only ``info`` and ``warning``."""
+        level = "error" if callable(getattr(self._logger, "error", None)) else "warning"
+        self._log(level, msg % args if args else msg, extra)
+
     def _log(self, level: str, text: str, extra: Any) -> None:
         logger = self._logger
         if extra and type(logger).__module__.startswith("loguru"):

@@ -14,6 +14,7 @@ from shardlane.batch.state import Batch
 from shardlane.errors import BadRecord, ParkingError
 from shardlane.handling.rules import PartialResult, partial_result
 from shardlane.handling.settlement import record_id
+from shardlane.handling.transactions import is_aborted_transaction
 from shardlane.policy import Action, PartialFailure, Verdict
 from shardlane.record import Record
 
@@ -39,6 +40,8 @@ class Dispatcher:
         self._has_failure_hook = has_failure_hook
         self._failures = failures
         self._parking = failures.parking
+        self.has_aborted_transaction = False
+        """Whether any call has reported one, even if a later attempt had another result."""
 
     # --- before a call --------------------------------------------------------------------------
 
@@ -130,6 +133,8 @@ class Dispatcher:
         if (ended := batch.end_call(position, has_failed=error is not None)) is None:
             return
         group, ran_s = ended
+        if error is not None and not self.has_aborted_transaction and is_aborted_transaction(error):
+            self.has_aborted_transaction = True
         if error is not None and self._has_failure_hook():
             batch.record_context(group, SavedContext())
         if batch.counts_attempts:

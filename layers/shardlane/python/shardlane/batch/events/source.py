@@ -55,6 +55,10 @@ class SourceEvent:
         """The sequence number at which the delivery begins, if there is one."""
         return str(self._kinesis[0].get("sequenceNumber", "")) if self._kinesis else ""
 
+    def originals(self) -> Iterable[RawRecord]:
+        """Return the entries as they were delivered."""
+        return map(with_kinesis, self._entries, self._kinesis)
+
     def has_any(self, entries: Iterable[Any]) -> bool:
         """Whether one of the entries has a sequence number of this event."""
         try:

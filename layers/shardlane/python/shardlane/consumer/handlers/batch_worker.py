@@ -159,6 +159,8 @@ class BatchWorker:
     async def _make_call(self, batch: _Batch, call: list[Delivery]) -> None:
         failures, began_s = self.failures, self._clock_s()
         error = await self.attempt(call)
+        if error is not None:
+            failures.log.check_transaction(error)
         probe = self._tell_probes(batch, call, error)
         if error is None:
             batch.waits, batch.sink_works, self._next_lone_retry_s = 0, True, -inf

@@ -8,6 +8,7 @@ from math import inf
 
 from shardlane.consumer.channel.progress import Delivery
 from shardlane.consumer.stats import Counters, Held
+from shardlane.handling.transactions import AbortedTransactionLog, is_aborted_transaction
 from shardlane.policy import Action, Outcome, Policies, Verdict
 from shardlane.support.tracebacks import TracebackLimiter
 
@@ -28,6 +29,7 @@ class FailureLog:
         self._held: dict[Delivery, Held] = {}
         self._tracebacks = TracebackLimiter()
         self._next_warning_s: dict[str, float] = {}
+        self._transactions = AbortedTransactionLog(_log)
 
     @property
     def held(self) -> list[Held]:
@@ -71,6 +73,11 @@ class FailureLog:
         message = "%s succeeded on a retry (%d records so far). The first attempt failed with %s"
         reason = self._policies.reason(error)
         self.warn(message, str(deliveries[0]), self._counters.recovered, reason)
+
+    def check_transaction(self, error: Exception) -> None:
+        """Report a handler's error that says that its database transaction is aborted."""
+        if self._transactions.is_due(now_s := self._clock_s()) and is_aborted_transaction(error):
+            self._transactions.write(now_s)
 
     def warn(self, message: str, *arguments: object) -> None:
         """Log a warning, unless the same kind was logged recently."""

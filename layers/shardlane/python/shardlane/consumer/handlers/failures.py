@@ -141,6 +141,8 @@ class Failures:
         self, delivery: Delivery, error: Exception | None, due_s: _DueTimes | None = None
     ) -> None:
         """Settle a record whose handler returned, or apply the policy for its ``error``."""
+        if error is not None:
+            self.log.check_transaction(error)
         if error is not None and delivery.shard.is_redrive:
             assert self._parking is not None
             self._parking.redriver.fail(delivery, error)

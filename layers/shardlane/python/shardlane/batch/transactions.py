@@ -1,0 +1,92 @@
+"""Names the records whose rows an aborted transaction may have discarded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from math import inf
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from shardlane.batch.state import Batch
+from shardlane.clock import elapsed_s
+from shardlane.handling.transactions import AbortedTransactionLog
+from shardlane.record import RawRecord
+
+if TYPE_CHECKING:
+    from shardlane.telemetry import FailureLogger
+
+_MAX_SHARDS_SHOWN = 20
+"""The records of a redrive can come from hundreds of shards."""
+
+
+class _Scope:
+    """The records that can share a transaction: all batches of one call of the function."""
+
+    def __init__(self) -> None:
+        self.has_unreported_success = False
+        self.last_details = ""
+        self._numbers: dict[str, tuple[str, str]] = {}
+        """The lowest and highest sequence number of each shard."""
+        self._earliest_s = inf
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._numbers
+
+    def add(self, entries: Iterable[RawRecord]) -> None:
+        for entry in entries:
+            kinesis = entry["kinesis"]
+            shard, colon, _ = str(entry.get("eventID")).partition(":")
+            shard = shard if colon else "an unknown shard"
+            known = [*self._numbers.get(shard, ()), str(kinesis.get("sequenceNumber"))]
+            known.sort(key=lambda number: (len(number), number))
+            self._numbers[shard] = known[0], known[-1]
+            with suppress(KeyError, TypeError, ValueError):  # A handwritten event can lack it.
+                arrival_s = float(kinesis["approximateArrivalTimestamp"])
+                self._earliest_s = min(self._earliest_s, arrival_s)
+
+    def details(self) -> str:
+        parts = [
+            f"{shard}, sequence numbers {first} to {last}"
+            for shard, (first, last) in sorted(self._numbers.items())
+        ]
+        if len(parts) > _MAX_SHARDS_SHOWN:
+            parts[_MAX_SHARDS_SHOWN:] = [f"{len(parts) - _MAX_SHARDS_SHOWN} more shards"]
+        with suppress(ValueError, OverflowError, OSError):  # No record has a valid time.
+            time = datetime.fromtimestamp(self._earliest_s, UTC).isoformat(timespec="milliseconds")
+            parts.append(f"earliest arrival {time.replace('+00:00', 'Z')}")
+        return f" Records to check: {'; '.join(parts)}"
+
+
+_scopes: WeakKeyDictionary[object, _Scope] = WeakKeyDictionary()
+"""By the event that ``entrypoint`` has passed to the function, or else by the invocation."""
+
+
+class TransactionCheck:
+    """Logs an aborted transaction whenever further records can have lost their rows, because a
+    replay needs each range. Otherwise it logs at most once a minute."""
+
+    def __init__(self, logger: FailureLogger) -> None:
+        self._log = AbortedTransactionLog(logger)
+
+    def after_calls(self, batch: Batch, *, is_aborted: bool) -> None:
+        """``is_aborted`` is whether any failed call of the batch has reported it."""
+        source, entries = batch.source, batch.records.entries
+        scope = _scopes.setdefault(source or batch.budget.invocation, _Scope())
+        scope.has_unreported_success |= batch.has_succeeded
+        if source is None or not source.is_from_stream:
+            # A later batch may have to report this one. Unless it is a redrive, which cannot stop,
+            # it is a part of one shard, so its ends are enough.
+            needs_all = is_aborted or not batch.can_stop
+            scope.add(entries if needs_all else [*entries[:1], *entries[-1:]])
+        elif is_aborted and scope.is_empty:
+            scope.add(source.originals())
+        if not is_aborted:
+            return
+        now_s, details = elapsed_s(batch.clock), scope.details()
+        is_new = scope.has_unreported_success and details != scope.last_details
+        if is_new or self._log.is_due(now_s):
+            self._log.write(now_s, details)
+            scope.has_unreported_success, scope.last_details = False, details

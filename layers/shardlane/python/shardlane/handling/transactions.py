@@ -1,0 +1,73 @@
+"""Recognizes and reports errors that say that a database transaction is aborted.
+
+After a failed statement, PostgreSQL rejects all others and turns the commit into a silent rollback.
+If handler calls share the transaction, that discards the rows of records that have succeeded. The
+report never changes how a record is processed, because a correct handler can cause the error too.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+from shardlane.outage import sqlstate_of, wrapped_errors
+from shardlane.policy import PartialFailure
+
+LOG_INTERVAL_S = 60.0
+_MESSAGE = (
+    "[AbortedTransaction] A handler failed because its database transaction is aborted. If handler "
+    "calls share that transaction, one failed statement makes later records fail, and discards the "
+    "uncommitted rows of records that have succeeded. Use a transaction or a savepoint in each "
+    "handler call; a rollback alone loses more rows. Check the database before you replay records, "
+    "because a correct handler can cause this error too."
+)
+"""``shardlane stuck`` would take a leading word for the error that ended an invocation."""
+_IN_FAILED_SQL_TRANSACTION = "25P02"
+_TEXTS = (
+    "current transaction is aborted",  # PostgreSQL, also through clients that drop the SQLSTATE
+    "Can't operate on closed transaction",  # SQLAlchemy's Session.begin()
+    "An error occurred in the current transaction",  # Django
+)
+_MAX_EXCEPTIONS = 100
+
+
+def is_aborted_transaction(error: Exception) -> bool:
+    """Return whether ``error``, or an exception behind it, reports an aborted transaction."""
+    related = [error]
+    for each in related:  # The list grows during the loop, and its limit ends a cycle.
+        try:
+            if _says_aborted(each):
+                return True
+            behind = [*wrapped_errors(each), each.__context__]
+        except Exception:  # An application's exception can have any attributes and any __str__.
+            continue
+        if isinstance(each, PartialFailure):
+            behind += each.errors.values()
+        new = {id(x): x for x in behind if isinstance(x, Exception)}
+        related += list(new.values())[: _MAX_EXCEPTIONS - len(related)]
+    return False
+
+
+def _says_aborted(error: Exception) -> bool:
+    if sqlstate_of(error) == _IN_FAILED_SQL_TRANSACTION:
+        return True
+    if type(error).__name__ == "PendingRollbackError":  # SQLAlchemy
+        return True
+    text = str(error)
+    return any(each in text for each in _TEXTS)
+
+
+class AbortedTransactionLog:
+    """Writes the error entry. A connection that is never rolled back fails every call."""
+
+    def __init__(self, logger: Any) -> None:
+        self._logger = logger
+        self._next_s = -inf
+
+    def is_due(self, now_s: float) -> bool:
+        """Return whether an entry that names no further records may be repeated."""
+        return now_s >= self._next_s
+
+    def write(self, now_s: float, details: str = "") -> None:
+        self._next_s = now_s + LOG_INTERVAL_S
+        self._logger.error("%s%s", _MESSAGE, details)
