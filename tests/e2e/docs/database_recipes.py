@@ -1,0 +1,50 @@
+"""The database examples of the manual, and the tables and functions that they assume."""
+
+import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+from aws_lambda_powertools.utilities.batch import process_partial_response
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot
+from shardlane.parking.stores import MemoryParkingStore
+from tests.e2e.docs.blocks import ROOT, blocks_of
+
+SCHEMA = "create table orders (id int primary key, cents int not null)"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class OrderRow(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cents: Mapped[int]
+
+
+def run_block(page, marker, **names):
+    blocks = blocks_of(ROOT / "docs/guides" / page, ROOT)
+    exec(next(each.text for each in blocks if marker in each.text), names)
+    return names
+
+
+def function_of(handler, around_batch=nullcontext):
+    """Return a function that parks bad records, and calls the processor within ``around_batch``."""
+    lot = ParkingLot(consumer="billing", store=MemoryParkingStore())
+    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
+
+    @processor.entrypoint
+    def lambda_handler(event, context):
+        with around_batch():
+            return process_partial_response(event, handler, processor, context)
+
+    return lambda_handler
+
+
+def documented_test(lambda_handler, monkeypatch):
+    """Return the test of the testing guide for this function."""
+    monkeypatch.setitem(sys.modules, "billing", SimpleNamespace(lambda_handler=lambda_handler))
+    name = "test_a_bad_row_loses_no_other_row"
+    return run_block("testing.md", name)[name]
