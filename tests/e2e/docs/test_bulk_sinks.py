@@ -175,9 +175,8 @@ def test_a_403_is_an_outage_only_for_a_write_block(
     assert is_outage(raised.value) is (kind == "cluster_block_exception")
 
 
-def test_a_failed_flush_of_the_batch_writer_loses_nothing(sink, monkeypatch):
-    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
-    sink.rejections = {25: [429]}
+def test_a_failed_flush_of_the_batch_writer_loses_nothing(sink):
+    sink.rejections = {25: [429, 429]}  # The client makes two attempts.
     event = event_from((f"k{n}", {"n": n}) for n in range(60))
     assert reported(load("batch_writer")(event, Context())) is None
     assert sink.accepted == [*range(25), *range(60)]
