@@ -11,6 +11,7 @@ from typing import Any
 from botocore.exceptions import ClientError
 
 from shardlane.errors import ShardlaneError
+from shardlane.parking.operations import find_keys
 from shardlane.parking.redrive.run import redrive_event
 from shardlane.parking.stores import ParkedKey
 from shardlane_cli import compat
@@ -28,7 +29,7 @@ class KeyResult:
     key: ParkedKey
     end: str
     """A value of the library's ``End``, ``due`` or ``error``. A key that the consumer redrove by
-    itself is ``gone`` or ``retried``."""
+    itself is ``gone`` or ``retried``. One that the function's own lot lacks is ``other lot``."""
     handled: int = 0
     skipped: int = 0
     reason: str = ""
@@ -60,6 +61,7 @@ class FunctionRedrive:
         while pending and stalls < MAX_STALLS:
             report = self._request(list(pending), skip_first, source)
             stalls, error = stalls + 1, report.get("error", "")
+            remaining = self._still_parked(report)
             for hash_, outcome in report["keys"].items():
                 result = pending.pop(hash_)
                 result.handled += outcome["handled"]
@@ -75,7 +77,7 @@ class FunctionRedrive:
                         outcome["reason"],
                         outcome["at"],
                     )
-                    yield result
+                    yield _checked(result, remaining.get(hash_))
             self._on_handled(sum(each["handled"] for each in report["keys"].values()))
             if error and len(keys) == 1:
                 break  # release 1c19683 would delete a second record if a skip were repeated
@@ -84,6 +86,16 @@ class FunctionRedrive:
         for result in pending.values():
             result.reason = error or "the function made no progress; increase its timeout"
             yield result
+
+    def _still_parked(self, report: Any) -> dict[str, ParkedKey]:
+        """Returns the keys that are in the table although the function no longer has them.
+
+        The function may use another table. Its configuration cannot rule that out, because its
+        code can name any table, and the caller may not be allowed to read the configuration.
+        """
+        ends = ("lifted", "not parked")
+        hashes = [hash_ for hash_, each in report["keys"].items() if each["end"] in ends]
+        return find_keys(self._lot.store, self._lot.consumer, hashes)
 
     def _request(self, hashes: list[str], skip_first: str, source: dict[str, str]) -> Any:
         if self._uses_old_protocol:
@@ -118,3 +130,15 @@ class FunctionRedrive:
                     raise
             time.sleep(wait_s)
         return invoke(self._clients, self._function, event["Records"])
+
+
+def _checked(result: KeyResult, current: ParkedKey | None) -> KeyResult:
+    """Withdraws a success that the table contradicts. ``current`` is the key in the table."""
+    if current is None:
+        return result
+    if current.since_ms == result.key.since_ms:
+        # The function may have lifted a key of the same name in its own table.
+        return KeyResult(result.key, "other lot")
+    if result.end == "not parked":
+        return KeyResult(result.key, "error", reason="The key was parked again in the meantime.")
+    return result  # Its records were handled, and a later one has parked it again.

@@ -35,10 +35,16 @@ _STATES = {
     "not parked": "not parked",
     "due": "scheduled for the consumer's next redrive",
     "not held": "still parked (held by another redrive or a batch)",
+    "other lot": "still parked (the function uses another table)",
     "error": "not completed",
 }
 _SUCCESSES = ("lifted", "gone", "not parked", "due")
 _BATCH_HOLD = f"The key is redriven when Lambda's retry of the batch has succeeded. See {FLAG}."
+_OTHER_LOT = (
+    "{function} does not use table {table}, which still holds these records. Do not delete the "
+    "table. Redrive them through a function that uses it; in the CDK, pass it to ParkingLot as "
+    "existing_table."
+)
 
 
 def add_wait(parser: argparse.ArgumentParser) -> None:
@@ -75,18 +81,23 @@ class KeyRedrive:
         return FunctionRedrive(self._clients, self._lot, name, skip_rev, self._count_handled)
 
     def report(self, results: Iterable[KeyResult]) -> int:
+        uses_other_lot = False
         for result in results:
             has_failed = result.end not in _SUCCESSES
+            uses_other_lot |= result.end == "other lot"
             self._done, self._failed = self._done + 1, self._failed + has_failed
             if self._total <= MAX_LISTED_KEYS or (has_failed and self._failed <= MAX_LISTED_KEYS):
                 _print_result(result, self._given.keys)
             elif has_failed and self._failed == MAX_LISTED_KEYS + 1:
                 command = suggestion(self._given, "parked")
                 print(f"Further failures are only counted. To list them:\n{command}")
-            if self._given.function is None and not self._given.wait:
+            if self._given.function is not None or not self._given.wait:
                 self._show_progress()
         if self._total > 1:
             print(self._summary())
+        if uses_other_lot:
+            advice = _OTHER_LOT.format(function=self._given.function, table=self._lot.table_name)
+            print(wrapped(advice, indent=""))
         return 1 if self._failed else 0
 
     def _invoked(self, keys: Iterable[ParkedKey]) -> Iterator[KeyResult]:

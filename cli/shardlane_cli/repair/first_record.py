@@ -43,6 +43,7 @@ _REJECTIONS = {
     ),
     ReplaceResult.CHANGED: "the key's first record changed in the meantime. Inspect the key again.",
 }
+_UNFINISHED = ("error", "not held", "other lot")
 _BACKUP_ADVICE = "Nothing was changed; choose another file with --save-original"
 _SHARED_ERROR_WARNING = (
     "Warning: this error belongs to a call with several records, so another record may be the "
@@ -71,7 +72,7 @@ class FirstRecord:
         if result is None:
             return 0 if self._given.dry_run else 1
         exit_code = redrive.report([result])
-        if result.end not in ("error", "not held"):
+        if result.end not in _UNFINISHED:
             self._marker.unlink(missing_ok=True)
         return exit_code
 
@@ -134,7 +135,7 @@ class FirstRecord:
         else:  # The function deletes the record, so the operator needs no write access.
             function = redrive.function(self._head.rev)
             (result,) = function.redrive([self._key], self._given.skip_first)
-        if not result.skipped and result.end not in ("error", "not held"):
+        if not result.skipped and result.end not in _UNFINISHED:
             print("The key's first record changed in the meantime. Nothing was skipped.")
         return result
 

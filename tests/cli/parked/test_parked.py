@@ -14,6 +14,7 @@ from botocore.stub import Stubber
 from shardlane.clock import SystemClock
 from shardlane.errors import ShardlaneError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.editing import editing
 from shardlane.parking.stores import Tries, key_hash
 from shardlane_cli.lot import location as lot_options
 from shardlane_cli.main import main
@@ -196,6 +197,12 @@ def test_a_function_that_is_not_there_is_told_from_those_that_read_a_stream(
 # --- redrive ----------------------------------------------------------------------------------
 
 
+def lift_alice(store: DynamoDBParkingStore) -> None:
+    with editing(store, CONSUMER, ALICE) as editor:
+        assert editor is not None
+        editor.erase()
+
+
 def test_each_key_is_asked_for_until_the_function_had_time_for_it(
     say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,6 +215,8 @@ def test_each_key_is_asked_for_until_the_function_had_time_for_it(
         (record,) = records
         asked.append(record["shardlane"]["redrive"])
         end, handled, at = ends.pop(0)
+        if end == "lifted":
+            lift_alice(dynamodb)
         reason = "KeyError: 'id'" if end == "failed" else ""
         done = {"end": end, "handled": handled, "skipped": 0, "reason": reason, "at": at}
         return {"shardlane": {"redrive": {"keys": {asked[-1]["keys"][0]: done}}}}
@@ -232,6 +241,8 @@ def test_a_first_record_is_left_out_once_and_with_its_reason(
     def invoke(clients: Any, function: str, records: Any) -> Any:
         asked.append(records[0]["shardlane"]["redrive"].get("skip_first"))
         end, skipped = ends.pop(0)
+        if end == "lifted":
+            lift_alice(dynamodb)
         done = {"end": end, "handled": 0, "skipped": skipped, "reason": "", "at": None}
         return {"shardlane": {"redrive": {"keys": {ALICE: done}}}}
 
