@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from shardlane.outcome import is_refused_by_full_lot
 from shardlane_cli.common.mappings import INFINITE, Mapping, environment_error
 from shardlane_cli.stuck.diagnosis import LATE_MS, Facts, Finding, Status
 
@@ -98,7 +99,7 @@ def advice(finding: Finding) -> Iterator[Advice]:
     if finding.status.is_blocked and finding.is_in_init_loop:
         yield _enlarge(facts)
     elif finding.status.is_blocked:
-        yield from _unblock(facts)
+        yield from _unblock(facts, is_lot_full=finding.is_lot_full)
     elif finding.status in _BY_STATUS:
         sentence, command = _BY_STATUS[finding.status]
         function = mapping.function.partition(":")[0]
@@ -110,7 +111,7 @@ def advice(finding: Finding) -> Iterator[Advice]:
             "If batches keep running out of time, lower BatchSize, or raise the function's timeout "
             "or the processor's workers setting."
         )
-    if facts.parked_keys:
+    if facts.parked_keys or (finding.is_lot_full and finding.status.is_blocked):
         yield Advice("List the parked keys", f"shardlane parked --function {mapping.function}")
     if facts.waiting:
         option = "--from-s3 s3://" if ":s3:::" in (mapping.on_failure or "") else "--from-sqs "
@@ -132,8 +133,13 @@ def _enlarge(facts: Facts) -> Advice:
     return Advice(sentence, f"{command} --timeout {timeout_s} --memory-size {memory_mb}")
 
 
-def _unblock(facts: Facts) -> Iterator[Advice]:
+def _unblock(facts: Facts, *, is_lot_full: bool) -> Iterator[Advice]:
     mapping = facts.mapping
+    if is_lot_full:
+        yield Advice(
+            "The parking lot is full, so no further key can be parked. Repair or skip parked keys "
+            "to make room, or raise max_parked_keys (MAX_PARKED_KEYS) and deploy."
+        )
     stream = mapping.stream_arn if mapping.cross_account else mapping.stream
     for record, failing in facts.held[:3]:
         which = ("" if failing else "--count 5 ") + f"--sequence {record.sequence_number}"
@@ -146,6 +152,9 @@ def _unblock(facts: Facts) -> Iterator[Advice]:
             "Search the log for HandlerTimeout to see where the handler hangs. Give its clients "
             "timeouts that are shorter than the function's."
         )
+    reasons = [each.failing.reason for each in facts.held if each.failing]
+    if is_lot_full and all(map(is_refused_by_full_lot, reasons)):
+        return
     yield Advice("Fix the handler and deploy it. The next retry uses the new code.")
     if mapping.is_endless:
         sentence = "Alternatively, limit the retries so that Lambda discards the batch"

@@ -12,6 +12,7 @@ from enum import Enum
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from shardlane.outcome import is_refused_by_full_lot
 from shardlane.record import Record
 from shardlane_cli.common.mappings import INFINITE, PERIOD_S, Counted, Mapping, Point, Series
 from shardlane_cli.common.terminal import counted
@@ -178,9 +179,12 @@ class Finding:
     """Whether invocations time out before the handler starts, so that no record is the cause."""
     ends_early: bool = False
     """Whether batches have recently run out of time."""
+    is_lot_full: bool = False
+    """Whether ``max_parked_keys`` keeps a failing record from being parked."""
 
 
 def diagnose(facts: Facts, now_ms: float) -> Finding:
+    facts = replace(facts, held=_current_blockers(facts))
     age = next(reversed(facts.counted.get("IteratorAge", ())), None)
     if age is not None and now_ms - age.at_ms > FRESH_MS:
         age = None
@@ -193,7 +197,7 @@ def diagnose(facts: Facts, now_ms: float) -> Finding:
         status, notes = Status.BLOCKED, (_INIT_LOOP, *notes)
     elif status in unwell and _has_got_through(facts, age, now_ms):
         status = Status.RECOVERING
-        notes = ("the failure has not recurred, so the record has probably succeeded", *notes)
+        notes = (_recovery_note(facts, now_ms), *notes)
     ends_early = any(now_ms - each <= FRESH_MS for each in facts.logged.early_endings_ms)
     return Finding(
         facts=facts,
@@ -202,7 +206,51 @@ def diagnose(facts: Facts, now_ms: float) -> Finding:
         notes=notes,
         is_in_init_loop=loops,
         ends_early=ends_early,
+        is_lot_full=_is_lot_full(facts, now_ms),
     )
+
+
+def _current_blockers(facts: Facts) -> tuple[Held, ...]:
+    """Omits the records that no longer block their shard, if another record blocks one."""
+    blocking = [each for each in facts.held if not (each.failing and each.failing.is_settled)]
+    if facts.mapping.parallelization > 1 or facts.callers > 1:
+        return tuple(blocking) or facts.held
+    # A shard runs one batch at a time, so it has passed a record once a later one fails.
+    passed = [
+        each for each in blocking if any(_fails_later_in_shard(other, each) for other in blocking)
+    ]
+    return tuple(each for each in blocking if each not in passed) or facts.held
+
+
+def _fails_later_in_shard(one: Held, other: Held) -> bool:
+    if not (one.failing and other.failing) or one.record.shard_id != other.record.shard_id:
+        return False
+    return one.failing.last_ms > other.failing.last_ms
+
+
+def _is_lot_full(facts: Facts, now_ms: float) -> bool:
+    """The log alone decides if its records could not be read from the stream."""
+    named = [each.failing for each in facts.held if each.failing]
+    named = named or still_failing(facts.logged, stands=True, now_ms=now_ms)
+    return any(is_refused_by_full_lot(each.reason) and not each.is_settled for each in named)
+
+
+def _recovery_note(facts: Facts, now_ms: float) -> str:
+    if facts.held and all(each.failing and each.failing.is_settled for each in facts.held):
+        return "the failure policy has parked or dropped the record that blocked the shard"
+    if _may_have_discarded(facts, now_ms):
+        return "the failure has not recurred, but Lambda may have discarded the record"
+    return "the failure has not recurred, so the record has probably succeeded"
+
+
+def _may_have_discarded(facts: Facts, now_ms: float) -> bool:
+    """No count can rule it out: the metrics are minutes late, and the log can miss attempts."""
+    if not facts.mapping.is_endless or any(_given_up(facts)):
+        return True
+    arrivals_ms: list[float] = [each.record.arrival_ms for each in facts.held]
+    arrivals_ms += [at_ms - age_ms for at_ms, age_ms in facts.counted.get("IteratorAge", ())[-1:]]
+    retention_ms = facts.stream.get("RetentionPeriodHours", 24) * 3_600_000
+    return any(now_ms - each >= retention_ms for each in arrivals_ms)
 
 
 def _is_up_to_date(facts: Facts, age: Point, now_ms: float) -> bool:
@@ -220,7 +268,7 @@ def _has_got_through(facts: Facts, age: Point | None, now_ms: float) -> bool:
     """Whether nothing failed any more when it was due, e.g. because the handler was repaired. The
     iterator age says so only with the next record."""
     if named := [each.failing for each in facts.held if each.failing]:
-        return all(now_ms > each.due_ms for each in named)
+        return all(each.is_settled or now_ms > each.due_ms for each in named)
     if _works_again(facts, now_ms):
         return True
     return age is not None and any(
@@ -358,7 +406,7 @@ def _not_counted(facts: Facts, within: str) -> Iterator[str]:
     """What a bounded mapping gave up, from the log and from failed invocations."""
     mapping, held = facts.mapping, [each.failing for each in facts.held]
     for each in facts.logged.failing:
-        if each.invocations > mapping.retries and each not in held:
+        if each.invocations > mapping.retries and each not in held and not each.is_settled:
             yield f"record {each.sequence_number} was discarded {within}: {each.reason}"
     batches = int(facts.total("Errors") // (mapping.retries + 1))
     lost = "" if mapping.on_failure else " and lost"

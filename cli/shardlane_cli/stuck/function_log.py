@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from shardlane_cli.stuck.failure_entry import NOT_PARKED, FailureEntry, failure_entry
+
 FILTER_PATTERN = (
     '?"records failed" ?"was started" ?"[ERROR]" ?"Task timed out" '
     '?"Status: error" ?"errorType" ?"timeout" ?"about to time out" ?"the time ran out"'
@@ -19,12 +21,6 @@ ENDED_PATTERN = '?"REPORT RequestId" ?"platform.report"'
 """The runtime's own line at the end of each invocation, as text or JSON."""
 LOGGED_MS = 15_000
 """A line is nearly always found in the log within this."""
-_FAILED = re.compile(
-    r"\d+ of \d+ records failed[^;]*; the first: (?P<sequence_number>\d{20,}) (?P<reason>[^;\r\n]*)"
-)
-_HUNG = re.compile(
-    r"about to time out; the oldest running call: (?P<sequence_number>\d{20,}) (?P<reason>[^\r\n]*)"
-)
 _PARKED = re.compile(r"records failed, \d+ parked")
 _TIMED_OUT = re.compile(r"(\d{20,}) HandlerTimeout")
 _NOT_STARTED = re.compile(r"none of \d+ records was started: (?P<reason>[^\r\n]+)")
@@ -57,6 +53,8 @@ class Failing:
     attempts: int | None
     """Of the handler, if the lines say them all."""
     reason: str
+    is_settled: bool = False
+    """Whether a later line shows that the record was parked or dropped."""
 
     @property
     def due_ms(self) -> int:
@@ -83,14 +81,15 @@ def logged(lines: Iterable[Line]) -> Logged:
     runtime's own about errors and time-outs, in whatever order they come."""
     failing: dict[str, Failing] = {}
     errors: dict[tuple[object, str], str] = {}  # several lines can report one timeout
+    unconfirmed: dict[str, Failing] = {}
     not_started, init_timeouts, early_endings = None, [], []
     for index, (at_ms, text) in enumerate(sorted(lines)):
         fields = _json(text)
         message = str(fields.get("message", "")) if fields else text
         for number in _settled_timeouts(fields, message):
             failing.pop(number, None)
-        if seen := _failing(at_ms, fields, message):
-            failing[seen.sequence_number] = _added(failing.get(seen.sequence_number), seen)
+        if entry := failure_entry(fields, message):
+            _apply(entry, at_ms, failing, unconfirmed)
         elif found := _NOT_STARTED.search(message):
             not_started = found["reason"].strip()
         elif _ENDED_EARLY.search(message):
@@ -145,25 +144,25 @@ def _settled_timeouts(fields: dict[str, Any], message: str) -> list[str]:
     return numbers if _PARKED.search(message) else []
 
 
-def _failing(at_ms: int, fields: dict[str, Any], message: str) -> Failing | None:
-    """Failures that were parked or dropped hold up no shard: the line names no first unsettled."""
-    ours = fields.get("shardlane")
-    if isinstance(ours, dict):
-        number = ours.get("first_unsettled")
-        failures = [each for each in ours.get("failures") or () if number is not None]
-        named = next((each for each in failures if each.get("sequence_number") == number), None)
-    else:
-        found = _FAILED.search(message) or _HUNG.search(message)
-        named = found.groupdict() if found else None
-    if named is None:
-        return None
-    return Failing(
-        sequence_number=str(named["sequence_number"]),
-        first_ms=at_ms,
-        last_ms=at_ms,
-        attempts=named.get("attempts"),
-        reason=str(named.get("reason", "")).strip(),
+def _apply(
+    entry: FailureEntry, at_ms: int, failing: dict[str, Failing], unconfirmed: dict[str, Failing]
+) -> None:
+    """A record that may have been parked stays ``unconfirmed`` until it fails a second time."""
+    for number in failing.keys() & entry.settled:
+        failing[number] = replace(failing[number], is_settled=True)
+    if entry.blocker is None:
+        return
+    number, reason, attempts = entry.blocker
+    seen = Failing(
+        sequence_number=number, first_ms=at_ms, last_ms=at_ms, attempts=attempts, reason=reason
     )
+    before = failing.get(number) or unconfirmed.pop(number, None)
+    if entry.may_be_parked and before is None:
+        unconfirmed[number] = seen
+    elif entry.may_be_parked and before and before.reason.startswith(NOT_PARKED):
+        failing[number] = replace(before, is_settled=True)  # The lot no longer refuses it.
+    else:
+        failing[number] = _added(before, seen)
 
 
 def _added(before: Failing | None, now: Failing) -> Failing:

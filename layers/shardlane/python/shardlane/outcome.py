@@ -18,6 +18,11 @@ class Failure(NamedTuple):
     traceback: str = ""
 
 
+def is_refused_by_full_lot(reason: str) -> bool:
+    """Return whether a failure's reason says that ``max_parked_keys`` kept it in the stream."""
+    return reason.startswith("Not parked: max_parked_keys=")
+
+
 class BatchOutcome(NamedTuple):
     """What happened to the records of a batch. Each record of an aggregate counts separately."""
 
@@ -31,7 +36,7 @@ class BatchOutcome(NamedTuple):
     """Records whose last attempt failed, whether they were then parked, dropped or reported."""
     retries: int
     first_failures: tuple[Failure, ...]
-    """Details of up to five failed records."""
+    """Details of up to five failed records. They include the earliest one that was not settled."""
     blocked: str | None
     """The reason why no record could be started, or None."""
     too_many_fail: bool

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from shardlane.outcome import is_refused_by_full_lot
+
 if TYPE_CHECKING:
     from shardlane.outcome import BatchOutcome, Failure
 
@@ -38,13 +40,15 @@ def log_outcome(
         logger.warning(message, outcome.received, outcome.blocked, extra={"shardlane": counts})
     elif outcome.failed:
         first = [_described(failure, log_keys) for failure in outcome.first_failures]
+        unsettled = outcome.first_unsettled
         logger.warning(
-            "%d of %d records failed%s%s; the first: %s%s",
+            "%d of %d records failed%s%s; the first: %s; %s%s",
             outcome.failed,
             outcome.received,
             f", {outcome.parked} parked" if outcome.parked else "",
-            ", which looks like an outage" if outcome.too_many_fail else "",
+            _limit_remark(outcome),
             "; ".join(f"{each['sequence_number']} {each['reason']}" for each in first),
+            "all records are settled" if unsettled is None else f"unsettled from {unsettled}",
             _distinct_tracebacks(outcome.first_failures),
             extra={"shardlane": counts | {"failures": first}},
         )
@@ -67,6 +71,12 @@ def log_recovered(logger: FailureLogger, outcome: BatchOutcome) -> None:
 
 
 _COUNTS = "received handled failed dropped parked unsettled retries too_many_fail first_unsettled"
+
+
+def _limit_remark(outcome: BatchOutcome) -> str:
+    if any(is_refused_by_full_lot(each.reason) for each in outcome.first_failures):
+        return ", and the parking lot is full"
+    return ", which looks like an outage" if outcome.too_many_fail else ""
 
 
 def _distinct_tracebacks(failures: Iterable[Failure]) -> str:

@@ -11,6 +11,7 @@ from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import Failure
 from shardlane.policy import Action, Drop, Verdict
+from shardlane.record import stream_order
 
 MAX_FAILURES_SHOWN = 5
 """A batch can hold 10,000 records that fail for the same reason."""
@@ -146,9 +147,16 @@ class Results:
         self.too_many_fail |= verdict.too_many_fail
         self.needs_successes |= verdict.needs_successes
         if self.failed > MAX_FAILURES_SHOWN:
-            return
+            if verdict.action is not Action.STOP or not self._precedes_shown_stops(position):
+                return
+            self.first_failures.pop()  # The log must name the record that blocks the shard.
         failure = Failure(self.records.record(position), verdict.action, verdict.reason, 0)
         if attempts := self.attempts.get(position):
             trace = self.settlement.policies.traceback(self.errors[position], attempts.first_error)
             failure = failure._replace(attempts=attempts.count, traceback=trace)
         self.first_failures.append(failure)
+
+    def _precedes_shown_stops(self, position: int) -> bool:
+        order = stream_order(self.records.record(position))
+        stops = (each for each in self.first_failures if each.action is Action.STOP)
+        return all(order < stream_order(each.record) for each in stops)
