@@ -18,6 +18,7 @@ from typing import Any, NoReturn
 
 from shardlane.errors import ShardlaneError
 from shardlane.parking.stores import key_hash
+from shardlane_cli.common.status_line import StatusLine, terminal_columns
 from shardlane_cli.common.text import COLUMNS, printable
 
 HASH_DIGITS = 12
@@ -137,38 +138,60 @@ def show(text: str, *, alarming: str = "") -> None:
     Console(highlight=False).print(written, soft_wrap=True)
 
 
-def table_lines(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
-    """Returns one line per row. Cells are escaped but never shortened or wrapped."""
+def table_lines(
+    headings: Sequence[str], rows: Iterable[Sequence[str]], columns: int | None = None
+) -> list[str]:
+    """Returns one string per row. Cells are escaped but never shortened.
+
+    With ``columns``, the last cell wraps between words to fit that width.
+    """
     lines = [[printable(cell) for cell in row] for row in (headings, *rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return ["  ".join([*map(str.ljust, cells, widths), last]) for *cells, last in lines]
+    return [
+        _row("  ".join([*map(str.ljust, cells, widths), ""]), last, columns)
+        for *cells, last in lines
+    ]
+
+
+def _row(start: str, last: str, columns: int | None) -> str:
+    if columns is None or len(start + last) <= columns:
+        return start + last
+    if all(len(start + word) <= columns for word in last.split()):
+        return wrapped(last, start, " " * len(start), columns) or start
+    return f"{start.rstrip()}\n{wrapped(last, '  ', columns=columns)}"
 
 
 def print_json_list(items: Iterable[Any]) -> None:
     """Prints an indented JSON array without holding all of it in memory."""
-    separator = "["
-    for item in items:
-        print(separator + json.dumps([item], indent=2)[1:-2], end="")
-        separator = ","
-    print("[]" if separator == "[" else "\n]")
+    previous = None
+    for item in items:  # Only whole lines are printed, because progress may follow any of them.
+        print("[" if previous is None else f"{previous},")
+        previous = json.dumps([item], indent=2)[2:-2]
+    print("[]" if previous is None else f"{previous}\n]")
 
 
 class Progress:
-    """Reports on a long task to standard error every few seconds."""
+    """Reports on a long task to standard error: in one line of a terminal, and otherwise in a new
+    line every few seconds."""
 
     def __init__(self) -> None:
         self._started_s = self._printed_s = time.monotonic()
         self._text = ""
+        self._status = StatusLine()
 
     def update(self, text: str, fraction_done: float = 0.0) -> None:
         now_s = time.monotonic()
-        if now_s - self._printed_s < PROGRESS_INTERVAL_S or text == self._text:
+        is_due = now_s - self._printed_s >= PROGRESS_INTERVAL_S and text != self._text
+        if not (is_due or self._status.was_erased):
             return
-        self._printed_s, self._text = now_s, text
+        self._printed_s, self._text, left = now_s, text, ""
         if 0 < fraction_done < 1:
             remaining_s = (now_s - self._started_s) * (1 / fraction_done - 1)
-            text += f"; about {duration(1000 * max(1, remaining_s))} left"
-        print(text, file=sys.stderr, flush=True)
+            left = f"{duration(1000 * max(1, remaining_s))} left"
+        if columns := terminal_columns(sys.stderr):  # A narrow one omits the end of the line.
+            self._status.show(f"About {left}; {text}" if left else text, columns)
+        else:
+            print(f"{text}; about {left}" if left else text, file=sys.stderr, flush=True)
 
 
 def wrapped(text: str, first: str = "", indent: str = "  ", columns: int = COLUMNS) -> str:

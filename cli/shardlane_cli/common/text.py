@@ -33,19 +33,25 @@ def shell_word(word: str) -> str:
 
 
 def shell_command(words: Sequence[str], indent: str = "  ") -> str:
-    """Formats a command for pasting. Lines break only before an option, never inside a word."""
-    groups: list[str] = []
+    """Formats a command for pasting. Lines break before an option, never inside a word.
+
+    An option that is too long for its line has its value on the next one.
+    """
+    groups: list[list[str]] = []
     for word in words:
         if word.startswith("--") or not groups:
-            groups.append(shell_word(word))
-        else:
-            groups[-1] += f" {shell_word(word)}"
-    lines = [indent + groups[0]]
+            groups.append([])
+        groups[-1].append(shell_word(word))
+    lines = [indent + " ".join(groups[0])]
     for group in groups[1:]:
-        if len(f"{lines[-1]} {group} \\") <= COLUMNS:
-            lines[-1] += f" {group}"
+        option, value = " ".join(group), f"{indent}    {' '.join(group[1:])}"
+        width = COLUMNS if group is groups[-1] else COLUMNS - len(" \\")
+        if len(f"{lines[-1]} {option} \\") <= COLUMNS:
+            lines[-1] += f" {option}"
+        elif group[1:] and len(value) <= width < len(f"{indent}  {option}"):
+            lines += [f"{indent}  {group[0]}", value]
         else:
-            lines.append(f"{indent}  {group}")
+            lines.append(f"{indent}  {option}")
     return " \\\n".join(lines)
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from dataclasses import dataclass, replace
 
+from shardlane_cli.common.status_line import terminal_columns
 from shardlane_cli.common.terminal import HASH_DIGITS, duration, table_lines
 
 FIRST_ATTEMPT = " (first attempt: "
@@ -96,4 +98,5 @@ class Summary:
             )
             for (kind, message), group in sorted(shown.items(), key=lambda each: -each[1].count)
         )
-        return "\n".join(table_lines((unit, "MAX AGE", "OLDEST KEY", "TEXT", "REASON"), rows))
+        headings = (unit, "MAX AGE", "OLDEST KEY", "TEXT", "REASON")
+        return "\n".join(table_lines(headings, rows, terminal_columns(sys.stdout)))

@@ -21,16 +21,17 @@ from botocore.exceptions import ClientError
 
 from shardlane.errors import ShardlaneError
 from shardlane.record import OURS, RawRecord, Record
-from shardlane_cli.common.aws import Clients, explained, function_timeout_s, invoke
+from shardlane_cli.common.aws import Clients, account_words, explained, function_timeout_s, invoke
 from shardlane_cli.common.files import InputError, parse_json
 from shardlane_cli.common.mappings import function_name, stream_of
 from shardlane_cli.common.records import StreamReader
 from shardlane_cli.common.terminal import agreed, counted, wrapped
+from shardlane_cli.common.text import option_words, shell_command
 from shardlane_cli.redrive.journal import Journal
 
 _ACCEPTED = (
     "The function may have parked or dropped records that it accepted. "
-    "Check its log and `shardlane parked --function FUNCTION`."
+    "Check its log and its parked keys:"
 )
 MOST_RECORDS = 100_000
 """Between a batch's first and last number; a batch has 10,000, and filters leave gaps."""
@@ -224,20 +225,30 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
     if not agreed(question, yes=given.yes):
         return 1
     left, journal = 0, Journal(given.journal)
+    functions: set[str] = set()
     for letter in letters:
-        done, report = _sent(letter, given, clients, journal)
+        done, report = _sent(letter, given, clients, journal, functions)
         if done:
             letter.delete()
         print(wrapped(f"{letter.id}  {'deleted' if done else 'kept'}, {report}"), flush=True)
         left += not done
-    print(wrapped(_ACCEPTED))
+    if functions:
+        print(wrapped(_ACCEPTED))
+    for function in sorted(functions):
+        options = option_words(function=function, table=given.table, consumer=given.consumer)
+        print(shell_command(["shardlane", "parked", *options, *account_words(given)]))
     return 1 if left else 0
 
 
 def _sent(
-    letter: Letter, given: argparse.Namespace, clients: Clients, journal: Journal
+    letter: Letter,
+    given: argparse.Namespace,
+    clients: Clients,
+    journal: Journal,
+    functions: set[str],
 ) -> tuple[bool, str]:
-    """Whether every record of the message is done, and a report."""
+    """Whether every record of the message is done, and a report. The function that receives the
+    records is added to ``functions``."""
     try:
         (message, *others) = messages_in(letter.text)
         target = message.function_arn
@@ -257,6 +268,7 @@ def _sent(
         letter.hold()
         return _failure(clients, given.function or target, entry)
 
+    functions.add(given.function or function_name(target))
     return resend(letter.id, entries, send, journal)
 
 

@@ -277,7 +277,7 @@ def run(account: Account, **options: Any) -> int:
         "whole_range": False,
         "dry_run": False,
         "yes": True,
-    }
+    } | dict.fromkeys(("table", "consumer", "region", "profile", "endpoint_url"))
     clients: Any = account
     return send_again(argparse.Namespace(**given | options), clients)
 
@@ -291,6 +291,16 @@ def test_a_queues_message_is_deleted_when_all_its_records_are_done(account: Acco
     assert names == {"arn:aws:lambda:eu-west-1:123456789012:function:billing:live"}
     assert len(account.invoked) == 2
     assert account.waiting() == 0
+
+
+@pytest.mark.parametrize(("function", "named"), [("billing", "billing"), (None, "billing:live")])
+def test_resend_suggests_a_command_with_the_functions_name(
+    account: Account, capsys: pytest.CaptureFixture[str], function: str | None, named: str
+) -> None:
+    account.send(account.message("billing", 1), account.message("billing", 2))
+    assert run(account, function=function, region="eu-west-1") == 0
+    command = f"shardlane parked --function {named} --region eu-west-1"
+    assert capsys.readouterr().out.endswith(f"parked keys:\n  {command}\n")
 
 
 def test_a_message_that_is_kept_is_there_for_others_right_after(account: Account) -> None:

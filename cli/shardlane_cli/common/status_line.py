@@ -1,0 +1,60 @@
+"""A terminal line that is rewritten in place, and that disappears before any other output."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from textwrap import shorten
+from typing import Any, ClassVar, TextIO
+
+from shardlane_cli.common.text import COLUMNS
+
+
+def terminal_columns(stream: TextIO) -> int | None:
+    """Returns the width of the stream's terminal, or None for a file or a pipe."""
+    try:
+        return os.get_terminal_size(stream.fileno()).columns or COLUMNS
+    except (OSError, ValueError):
+        return None
+
+
+class _Intercepted:
+    """Calls ``before`` whenever the stream is used."""
+
+    def __init__(self, stream: TextIO, before: Callable[[], None]) -> None:
+        self._stream, self._before = stream, before
+
+    def __getattr__(self, name: str) -> Any:
+        self._before()
+        return getattr(self._stream, name)
+
+
+class StatusLine:
+    """Shows a text on standard error until either standard stream is used again.
+
+    Progress is reported from generators, which do not know when their callers print or fail. The
+    streams are therefore intercepted for as long as the line is visible.
+    """
+
+    _streams: ClassVar[list[Any]] = []
+    """Keeps the interceptors alive. ``print`` only borrows its reference to ``sys.stdout``, so
+    CPython crashes if restoring the stream frees one."""
+
+    def __init__(self) -> None:
+        self.was_erased = False
+
+    def show(self, text: str, columns: int) -> None:
+        sys.stdout.flush()  # This also erases the previous status.
+        stdout, stderr = sys.stdout, sys.stderr
+        text = shorten(text, max(columns - 3, 3), placeholder="...")  # Leaves room for "^C".
+
+        def erase() -> None:
+            if not self.was_erased:
+                sys.stdout, sys.stderr, self.was_erased = stdout, stderr, True
+                print("\r" + " " * (len(text) + 2), end="\r", file=stderr, flush=True)
+
+        print(text, end="", file=stderr, flush=True)
+        self.was_erased = False
+        self._streams[:] = _Intercepted(stdout, erase), _Intercepted(stderr, erase)
+        sys.stdout, sys.stderr = self._streams
