@@ -131,7 +131,8 @@ def check_example(tofu: Tofu) -> None:
     tofu.initialize(EXAMPLE)
     stream, alarm = f"-var=stream_arn={arn}", "aws_cloudwatch_metric_alarm"
     _lint(json.dumps(tofu.plan(EXAMPLE, stream, "-var=enhanced_fan_out=true")))
-    excluded = (f"-exclude=module.billing.{alarm}.{each}" for each in ("this", "table_throttling"))
+    names = ("this", "table_throttling", "on_failure_queue")
+    excluded = (f"-exclude=module.billing.{alarm}.{each}" for each in names)
     log = tofu.run(EXAMPLE, "apply", "-auto-approve", stream, *excluded)
     print(log.splitlines()[-1], flush=True)
 

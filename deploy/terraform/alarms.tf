@@ -1,6 +1,7 @@
-# docs/operations/runbooks.md has a runbook for each alarm.
-
 locals {
+  # The page of shardlane's manual that has a section for each alarm.
+  runbooks = "docs/operations/runbooks.md"
+
   losing_ms    = var.retention_hours * 3600000 / 2
   losing_hours = floor(var.retention_hours / 2)
   # A shard whose calls hang reports its age only once per timeout.
@@ -10,8 +11,26 @@ locals {
 
   parked_keys_threshold = min(var.parked_keys_threshold, coalesce(var.max_parked_keys, var.parked_keys_threshold))
 
-  command_options = "--function ${var.function.function_name}${local.qualifier} --region ${local.region}"
-  parked_command  = "`shardlane parked ${local.command_options}`"
+  target      = "${var.function.function_name}${local.qualifier}"
+  stream_name = split("/", var.stream_arn)[1]
+
+  increase_retention = "aws kinesis increase-stream-retention-period --stream-name ${local.stream_name} --retention-period-hours ${min(var.retention_hours + 144, 8760)}"
+  first_commands = merge(
+    { for name in ["failed", "iterator-age", "on-failure", "on-failure-queue", "subscribe"] : name => "shardlane stuck" },
+    { for name in ["parked", "parked-age", "resting", "table-throttling"] : name => "shardlane parked --function ${local.target}" },
+    { for name in ["dead", "paused", "dropped", "destination"] : name => "aws lambda list-event-source-mappings --function-name ${local.target}" },
+    {
+      losing    = local.increase_retention
+      behind    = local.increase_retention
+      schedule  = "aws lambda get-policy --function-name ${local.target}"
+      throttled = "aws lambda get-function-concurrency --function-name ${var.function.function_name}"
+    },
+  )
+  next_steps = {
+    for name, command in local.first_commands :
+    name => "First command: `${command} --region ${local.region}`. Runbook: ${local.runbooks}#${name} in shardlane."
+  }
+  counts_events = "This alarm counts events, so OK does not mean repaired."
 
   # In a pause, `dead` is named `paused` and fires at half of the time after which records are lost.
   # CloudWatch evaluates at most a day of minutes, or a week of hours.
@@ -41,7 +60,7 @@ locals {
     fan_out = {
       namespace = "AWS/Kinesis"
       dimensions = {
-        StreamName   = split("/", var.stream_arn)[1]
+        StreamName   = local.stream_name
         ConsumerName = local.fan_out ? var.stream_consumer.name : null
       }
     }
@@ -51,7 +70,7 @@ locals {
   alarms = {
     failed = {
       source = "mapping", metric = "FailedInvokeEventCount", minutes = [3, 5]
-      reason = "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs at least two timeouts. If FailedRecords is 0, batches may be too large for the function's timeout. Run `shardlane stuck --region ${local.region}` to find the cause."
+      reason = "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs at least two timeouts. If FailedRecords is 0, batches may be too large for the function's timeout."
     }
     dropped = {
       source = "mapping", metric = "DroppedEventCount"
@@ -59,7 +78,7 @@ locals {
     }
     on-failure = {
       source = "mapping", metric = "OnFailureDestinationDeliveredEventCount"
-      reason = "Lambda discarded records at the retry or age limit, and later records with the same keys can overtake them. Fix the cause, then run `shardlane redrive --from-sqs ${aws_sqs_queue.on_failure.arn} ${local.command_options}` before they expire."
+      reason = "Lambda discarded records at the retry or age limit, and later records with the same keys can overtake them. Fix the cause, then run `shardlane redrive --from-sqs ${aws_sqs_queue.on_failure.arn} --function ${local.target} --region ${local.region}` before they expire."
     }
     throttled = {
       source = "function", metric = "Throttles", minutes = [3, 5]
@@ -82,16 +101,16 @@ locals {
     parked = {
       source    = "processor", metric = "ParkedKeys", statistic = "Maximum", missing = "ignore"
       threshold = local.parked_keys_threshold, comparison = "GreaterThanOrEqualToThreshold"
-      reason    = "The number of parked keys is ${local.parked_keys_threshold} or more. Run ${local.parked_command} to see the errors, and check for a recent producer or handler release."
+      reason    = "The number of parked keys is ${local.parked_keys_threshold} or more. Check for a recent producer or handler release."
     }
     parked-age = {
       source    = "processor", metric = "OldestParkedKeyAge", statistic = "Maximum", missing = "ignore"
       threshold = var.parked_after_s
-      reason    = "A key has been parked for more than ${var.parked_after_s} seconds. Run ${local.parked_command} to see the error, fix the handler or the record, then redrive."
+      reason    = "A key has been parked for more than ${var.parked_after_s} seconds. Fix the handler or the record, then redrive."
     }
     resting = {
       source = "processor", metric = "RestingKeys", statistic = "Maximum", missing = "ignore"
-      reason = "A parked key has been failing for 24 hours and is now retried only once a day. Run ${local.parked_command} to see the error, fix the handler or the record, then redrive."
+      reason = "A parked key has been failing for 24 hours and is now retried only once a day. Fix the handler or the record, then redrive."
     }
     schedule = {
       source = "schedule", metric = "FailedInvocations", minutes = [3, 5]
@@ -121,6 +140,7 @@ locals {
       reason = "SubscribeToShard calls were rejected in 3 of the last 5 minutes. Check whether another application uses the same enhanced fan-out consumer."
     }
   }
+  endings = { for name in keys(local.alarms) : name => var.paused && name == "dead" ? "paused" : name }
 }
 
 # `dead` has no warm_up_configuration, because earlier 6.x providers reject that block.
@@ -130,8 +150,12 @@ resource "aws_cloudwatch_metric_alarm" "this" {
     if alarm.source != "fan_out" || local.has_fan_out_metrics
   }
 
-  alarm_name          = "${var.name}-${var.paused && each.key == "dead" ? "paused" : each.key}"
-  alarm_description   = "${var.consumer}: ${each.value.reason}"
+  alarm_name = "${var.name}-${local.endings[each.key]}"
+  alarm_description = join(" ", compact([
+    "${var.consumer}: ${each.value.reason}",
+    try(each.value.statistic, "Sum") == "Sum" ? local.counts_events : "",
+    local.next_steps[local.endings[each.key]],
+  ]))
   namespace           = local.sources[each.value.source].namespace
   dimensions          = local.sources[each.value.source].dimensions
   metric_name         = each.value.metric
@@ -149,7 +173,7 @@ resource "aws_cloudwatch_metric_alarm" "this" {
 # Without FILL, an alarm on these sparse metrics can keep its state after the throttling has ended.
 resource "aws_cloudwatch_metric_alarm" "table_throttling" {
   alarm_name          = "${var.name}-table-throttling"
-  alarm_description   = "${var.consumer}: DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays all shards. The usual cause is many parked keys on a large stream. Run ${local.parked_command} to see the errors, fix the cause, then redrive."
+  alarm_description   = "${var.consumer}: DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays all shards. The usual cause is many parked keys on a large stream. Fix the cause, then redrive. ${local.counts_events} ${local.next_steps["table-throttling"]}"
   threshold           = 10
   comparison_operator = "GreaterThanThreshold"
   datapoints_to_alarm = 5
@@ -173,6 +197,39 @@ resource "aws_cloudwatch_metric_alarm" "table_throttling" {
         dimensions  = { TableName = aws_dynamodb_table.parking.name }
         period      = 60
         stat        = "Sum"
+      }
+    }
+  }
+}
+
+# The counts are approximate, so one empty minute must not end the alarm. SQS publishes nothing for
+# an inactive queue, so missing data keeps the state.
+resource "aws_cloudwatch_metric_alarm" "on_failure_queue" {
+  alarm_name          = "${var.name}-on-failure-queue"
+  alarm_description   = "${var.consumer}: The on-failure queue is not empty. Fix the cause, then run `shardlane redrive --from-sqs ${aws_sqs_queue.on_failure.arn} --region ${local.region}` before the discarded records expire from the stream. ${local.next_steps["on-failure-queue"]}"
+  threshold           = 0
+  comparison_operator = "GreaterThanThreshold"
+  datapoints_to_alarm = 1
+  evaluation_periods  = 5
+  treat_missing_data  = "ignore"
+  alarm_actions       = var.alarm_topic_arns
+  ok_actions          = var.alarm_topic_arns
+
+  metric_query {
+    id          = "expr_1"
+    expression  = "visible + in_flight"
+    return_data = true
+  }
+  dynamic "metric_query" {
+    for_each = { visible = "Visible", in_flight = "NotVisible" }
+    content {
+      id = metric_query.key
+      metric {
+        namespace   = "AWS/SQS"
+        metric_name = "ApproximateNumberOfMessages${metric_query.value}"
+        dimensions  = { QueueName = aws_sqs_queue.on_failure.name }
+        period      = 60
+        stat        = "Maximum"
       }
     }
   }

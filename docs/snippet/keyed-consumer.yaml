@@ -161,9 +161,7 @@ Resources:
     Properties:
       PolicyDocument:
         Statement:
-        - Action: sqs:SendMessage
-          Effect: Allow
-          Resource: !GetAtt [OnFailure, Arn]
+        - {Action: 'sqs:SendMessage', Effect: Allow, Resource: !GetAtt [OnFailure, Arn]}
         - Action:
           - kinesis:DescribeStream
           - kinesis:DescribeStreamSummary
@@ -175,11 +173,8 @@ Resources:
           Resource: !Ref 'StreamArn'
         - !If
           - FanOut
-          - Action:
-            - kinesis:DescribeStreamConsumer
-            - kinesis:SubscribeToShard
-            Effect: Allow
-            Resource: !Ref 'StreamConsumerArn'
+          - {Action: ['kinesis:DescribeStreamConsumer', 'kinesis:SubscribeToShard'], Effect: Allow,
+            Resource: !Ref 'StreamConsumerArn'}
           - !Ref 'AWS::NoValue'
         - Action:
           - dynamodb:BatchGetItem
@@ -193,17 +188,11 @@ Resources:
           - CreatesTable
           - !GetAtt [LotTable, Arn]
           - !Sub 'arn:${AWS::Partition}:dynamodb:${AWS::Region}:${AWS::AccountId}:table/${ParkingTableName}'
-        - !If
-          - HasStreamKey
-          - Action: kms:Decrypt
-            Effect: Allow
-            Resource: !Ref 'StreamKeyArn'
-          - !Ref 'AWS::NoValue'
+        - !If [HasStreamKey, {Action: 'kms:Decrypt', Effect: Allow, Resource: !Ref 'StreamKeyArn'},
+          !Ref 'AWS::NoValue']
         Version: '2012-10-17'
-      PolicyName: !If
-      - CreatesTable
-      - !Sub '${AWS::StackName}-${AWS::Region}'
-      - !Select [2, !Split [/, !Ref 'AWS::StackId']]
+      PolicyName: !If [CreatesTable, !Sub '${AWS::StackName}-${AWS::Region}', !Select [2, !Split [
+            /, !Ref 'AWS::StackId']]]
       Roles:
       - !Ref 'FunctionRoleName'
   RedriveOnce:
@@ -217,29 +206,21 @@ Resources:
     Type: AWS::DynamoDB::Table
     Properties:
       AttributeDefinitions:
-      - AttributeName: pk
-        AttributeType: S
-      - AttributeName: sk
-        AttributeType: S
+      - {AttributeName: pk, AttributeType: S}
+      - {AttributeName: sk, AttributeType: S}
       BillingMode: PAY_PER_REQUEST
       DeletionProtectionEnabled: true
       KeySchema:
-      - AttributeName: pk
-        KeyType: HASH
-      - AttributeName: sk
-        KeyType: RANGE
-      PointInTimeRecoverySpecification:
-        PointInTimeRecoveryEnabled: true
-      SSESpecification:
-        SSEEnabled: true
+      - {AttributeName: pk, KeyType: HASH}
+      - {AttributeName: sk, KeyType: RANGE}
+      PointInTimeRecoverySpecification: {PointInTimeRecoveryEnabled: true}
+      SSESpecification: {SSEEnabled: true}
     UpdateReplacePolicy: Retain
     DeletionPolicy: Retain
     Condition: CreatesTable
   OnFailure:
     Type: AWS::SQS::Queue
-    Properties:
-      MessageRetentionPeriod: 1209600
-      SqsManagedSseEnabled: true
+    Properties: {MessageRetentionPeriod: 1209600, SqsManagedSseEnabled: true}
     UpdateReplacePolicy: Retain
     DeletionPolicy: RetainExceptOnCreate
   OnFailurePolicy:
@@ -248,12 +229,9 @@ Resources:
       PolicyDocument:
         Statement:
         - Action: sqs:*
-          Condition:
-            Bool:
-              aws:SecureTransport: 'false'
+          Condition: {Bool: {'aws:SecureTransport': 'false'}}
           Effect: Deny
-          Principal:
-            AWS: '*'
+          Principal: {AWS: '*'}
           Resource: !GetAtt [OnFailure, Arn]
         Version: '2012-10-17'
       Queues:
@@ -263,22 +241,15 @@ Resources:
     Properties:
       BatchSize: !Ref 'BatchSize'
       BisectBatchOnFunctionError: true
-      DestinationConfig:
-        OnFailure:
-          Destination: !GetAtt [OnFailure, Arn]
+      DestinationConfig: {OnFailure: {Destination: !GetAtt [OnFailure, Arn]}}
       EventSourceArn: !If [FanOut, !Ref 'StreamConsumerArn', !Ref 'StreamArn']
-      FunctionName: !If
-      - HasAlias
-      - !Sub '${FunctionName}:${FunctionAlias}'
-      - !Ref 'FunctionName'
+      FunctionName: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']
       FunctionResponseTypes:
       - ReportBatchItemFailures
       MaximumBatchingWindowInSeconds: !Ref 'MaximumBatchingWindowInSeconds'
       MaximumRecordAgeInSeconds: -1
       MaximumRetryAttempts: !Ref 'MaximumRetryAttempts'
-      MetricsConfig:
-        Metrics:
-        - EventCount
+      MetricsConfig: {Metrics: [EventCount]}
       ParallelizationFactor: !Ref 'ParallelizationFactor'
       StartingPosition: !Ref 'StartingPosition'
       StartingPositionTimestamp: !If [AtTimestamp, !Ref 'StartingPositionTimestamp', !Ref 'AWS::NoValue']
@@ -303,31 +274,22 @@ Resources:
       Targets:
       - Arn: !Sub
         - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
-        - Target: !If
-          - HasAlias
-          - !Sub '${FunctionName}:${FunctionAlias}'
-          - !Ref 'FunctionName'
+        - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
         Id: Target0
         InputTransformer:
-          InputPathsMap:
-            id: $.id
+          InputPathsMap: {id: $.id}
           InputTemplate: !If
           - FanOut
           - !Sub '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamConsumerArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
           - !Sub '{"Records":[{"eventSource":"aws:kinesis","eventVersion":"1.0","eventName":"aws:kinesis:record","eventID":"shardId-000000000000:<id>","awsRegion":"${AWS::Region}","invokeIdentityArn":"arn:${AWS::Partition}:iam::${AWS::AccountId}:role/${FunctionRoleName}","eventSourceARN":"${StreamArn}","kinesis":{"kinesisSchemaVersion":"1.0","partitionKey":"shardlane-redrive","sequenceNumber":"0","data":"e30=","approximateArrivalTimestamp":0},"shardlane":{"redrive":{"keys":"due"}}}]}'
-        RetryPolicy:
-          MaximumEventAgeInSeconds: 60
-          MaximumRetryAttempts: 0
+        RetryPolicy: {MaximumEventAgeInSeconds: 60, MaximumRetryAttempts: 0}
   RedriveMayInvoke:
     Type: AWS::Lambda::Permission
     Properties:
       Action: lambda:InvokeFunction
       FunctionName: !Sub
       - arn:${AWS::Partition}:lambda:${AWS::Region}:${AWS::AccountId}:function:${Target}
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       Principal: events.amazonaws.com
       SourceArn: !GetAtt [Redrive, Arn]
   Alarmsfailed:
@@ -336,13 +298,13 @@ Resources:
       AlarmDescription: !Sub '${Consumer}: Batches failed, timed out or ended early in 3 of the last
         5 minutes. A shard is blocked while Lambda retries its batch, and a record that hangs costs
         at least two timeouts. If FailedRecords is 0, batches may be too large for the function''s
-        timeout. Run `shardlane stuck --region ${AWS::Region}` to find the cause.'
+        timeout. This alarm counts events, so OK does not mean repaired. First command: `shardlane
+        stuck --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#failed in shardlane.'
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-failed'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
-      - Name: EventSourceMappingUUID
-        Value: !Ref 'Mapping'
+      - {Name: EventSourceMappingUUID, Value: !Ref 'Mapping'}
       EvaluationPeriods: 5
       MetricName: FailedInvokeEventCount
       Namespace: AWS/Lambda
@@ -355,14 +317,17 @@ Resources:
   Alarmsdropped:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: !Sub '${Consumer}: Lambda discarded records without sending them to the on-failure
-        destination. Check the destination''s policy and the function''s role.'
+      AlarmDescription: !Sub
+      - '${Consumer}: Lambda discarded records without sending them to the on-failure destination.
+        Check the destination''s policy and the function''s role. This alarm counts events, so OK
+        does not mean repaired. First command: `aws lambda list-event-source-mappings --function-name
+        ${Target} --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#dropped in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-dropped'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: EventSourceMappingUUID
-        Value: !Ref 'Mapping'
+      - {Name: EventSourceMappingUUID, Value: !Ref 'Mapping'}
       EvaluationPeriods: 1
       MetricName: DroppedEventCount
       Namespace: AWS/Lambda
@@ -378,17 +343,15 @@ Resources:
       AlarmDescription: !Sub
       - '${Consumer}: Lambda discarded records at the retry or age limit, and later records with the
         same keys can overtake them. Fix the cause, then run `shardlane redrive --from-sqs ${OnFailure.Arn}
-        --function ${Target} --region ${AWS::Region}` before they expire.'
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+        --function ${Target} --region ${AWS::Region}` before they expire. This alarm counts events,
+        so OK does not mean repaired. First command: `shardlane stuck --region ${AWS::Region}`. Runbook:
+        docs/operations/runbooks.md#on-failure in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-on-failure'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: EventSourceMappingUUID
-        Value: !Ref 'Mapping'
+      - {Name: EventSourceMappingUUID, Value: !Ref 'Mapping'}
       EvaluationPeriods: 1
       MetricName: OnFailureDestinationDeliveredEventCount
       Namespace: AWS/Lambda
@@ -398,17 +361,56 @@ Resources:
       TreatMissingData: notBreaching
       AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
       OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+  Alarmsonfailurequeue:
+    Type: AWS::CloudWatch::Alarm
+    Properties:
+      AlarmDescription: !Sub '${Consumer}: The on-failure queue is not empty. Fix the cause, then
+        run `shardlane redrive --from-sqs ${OnFailure.Arn} --region ${AWS::Region}` before the discarded
+        records expire from the stream. First command: `shardlane stuck --region ${AWS::Region}`.
+        Runbook: docs/operations/runbooks.md#on-failure-queue in shardlane.'
+      AlarmName: !Sub '${AWS::StackName}-${Consumer}-on-failure-queue'
+      ComparisonOperator: GreaterThanThreshold
+      DatapointsToAlarm: 1
+      EvaluationPeriods: 5
+      Metrics:
+      - {Expression: visible + in_flight, Id: expr_1, ReturnData: true}
+      - Id: visible
+        MetricStat:
+          Metric:
+            Dimensions:
+            - {Name: QueueName, Value: !GetAtt [OnFailure, QueueName]}
+            MetricName: ApproximateNumberOfMessagesVisible
+            Namespace: AWS/SQS
+          Period: 60
+          Stat: Maximum
+        ReturnData: false
+      - Id: in_flight
+        MetricStat:
+          Metric:
+            Dimensions:
+            - {Name: QueueName, Value: !GetAtt [OnFailure, QueueName]}
+            MetricName: ApproximateNumberOfMessagesNotVisible
+            Namespace: AWS/SQS
+          Period: 60
+          Stat: Maximum
+        ReturnData: false
+      Threshold: 0
+      TreatMissingData: ignore
+      AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
+      OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
   Alarmsthrottled:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub '${Consumer}: The function was throttled in 3 of the last 5 minutes.
-        Check its reserved concurrency and the account''s concurrency quota.'
+        Check its reserved concurrency and the account''s concurrency quota. This alarm counts events,
+        so OK does not mean repaired. First command: `aws lambda get-function-concurrency --function-name
+        ${FunctionName} --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#throttled in
+        shardlane.'
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-throttled'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
-      - Name: FunctionName
-        Value: !Ref 'FunctionName'
+      - {Name: FunctionName, Value: !Ref 'FunctionName'}
       EvaluationPeriods: 5
       MetricName: Throttles
       Namespace: AWS/Lambda
@@ -421,15 +423,18 @@ Resources:
   Alarmsdestination:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: !Sub '${Consumer}: Lambda could not write to the on-failure destination, so
-        only the function''s log identifies the discarded records. Check the destination and the function''s
-        role.'
+      AlarmDescription: !Sub
+      - '${Consumer}: Lambda could not write to the on-failure destination, so only the function''s
+        log identifies the discarded records. Check the destination and the function''s role. This
+        alarm counts events, so OK does not mean repaired. First command: `aws lambda list-event-source-mappings
+        --function-name ${Target} --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#destination
+        in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-destination'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: FunctionName
-        Value: !Ref 'FunctionName'
+      - {Name: FunctionName, Value: !Ref 'FunctionName'}
       EvaluationPeriods: 1
       MetricName: DestinationDeliveryFailures
       Namespace: AWS/Lambda
@@ -443,13 +448,13 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub '${Consumer}: Processing is more than 60 seconds behind the stream. Records
-        are lost if the delay reaches the retention period.'
+        are lost if the delay reaches the retention period. First command: `shardlane stuck --region
+        ${AWS::Region}`. Runbook: docs/operations/runbooks.md#iterator-age in shardlane.'
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-iterator-age'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
-      - Name: FunctionName
-        Value: !Ref 'FunctionName'
+      - {Name: FunctionName, Value: !Ref 'FunctionName'}
       EvaluationPeriods: !Ref 'LagWindowMinutes'
       MetricName: IteratorAge
       Namespace: AWS/Lambda
@@ -462,14 +467,17 @@ Resources:
   Alarmslosing:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: !Sub '${Consumer}: Processing is more than 12 hours behind the stream, which
-        is half of the retention period. Increase the retention period now, then find the cause.'
+      AlarmDescription: !Sub
+      - '${Consumer}: Processing is more than 12 hours behind the stream, which is half of the retention
+        period. Increase the retention period now, then find the cause. First command: `aws kinesis
+        increase-stream-retention-period --stream-name ${StreamName} --retention-period-hours 168
+        --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#losing in shardlane.'
+      - {StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-losing'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
-      - Name: FunctionName
-        Value: !Ref 'FunctionName'
+      - {Name: FunctionName, Value: !Ref 'FunctionName'}
       EvaluationPeriods: !Ref 'LagWindowMinutes'
       MetricName: IteratorAge
       Namespace: AWS/Lambda
@@ -483,21 +491,16 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub
-      - '${Consumer}: The number of parked keys is ${ParkedKeysThreshold} or more. Run `shardlane
-        parked --function ${Target} --region ${AWS::Region}` to see the errors, and check for a recent
-        producer or handler release.'
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+      - '${Consumer}: The number of parked keys is ${ParkedKeysThreshold} or more. Check for a recent
+        producer or handler release. First command: `shardlane parked --function ${Target} --region
+        ${AWS::Region}`. Runbook: docs/operations/runbooks.md#parked in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-parked'
       ComparisonOperator: GreaterThanOrEqualToThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: consumer
-        Value: !Ref 'Consumer'
-      - Name: function
-        Value: !Ref 'FunctionName'
+      - {Name: consumer, Value: !Ref 'Consumer'}
+      - {Name: function, Value: !Ref 'FunctionName'}
       EvaluationPeriods: 1
       MetricName: ParkedKeys
       Namespace: Shardlane
@@ -511,20 +514,16 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub
-      - '${Consumer}: A key has been parked for more than 3600 seconds. Run `shardlane parked --function
-        ${Target} --region ${AWS::Region}` to see the error, fix the handler or the record, then redrive.'
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+      - '${Consumer}: A key has been parked for more than 3600 seconds. Fix the handler or the record,
+        then redrive. First command: `shardlane parked --function ${Target} --region ${AWS::Region}`.
+        Runbook: docs/operations/runbooks.md#parked-age in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-parked-age'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: consumer
-        Value: !Ref 'Consumer'
-      - Name: function
-        Value: !Ref 'FunctionName'
+      - {Name: consumer, Value: !Ref 'Consumer'}
+      - {Name: function, Value: !Ref 'FunctionName'}
       EvaluationPeriods: 1
       MetricName: OldestParkedKeyAge
       Namespace: Shardlane
@@ -539,20 +538,15 @@ Resources:
     Properties:
       AlarmDescription: !Sub
       - '${Consumer}: A parked key has been failing for 24 hours and is now retried only once a day.
-        Run `shardlane parked --function ${Target} --region ${AWS::Region}` to see the error, fix
-        the handler or the record, then redrive.'
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+        Fix the handler or the record, then redrive. First command: `shardlane parked --function ${Target}
+        --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#resting in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-resting'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 1
       Dimensions:
-      - Name: consumer
-        Value: !Ref 'Consumer'
-      - Name: function
-        Value: !Ref 'FunctionName'
+      - {Name: consumer, Value: !Ref 'Consumer'}
+      - {Name: function, Value: !Ref 'FunctionName'}
       EvaluationPeriods: 1
       MetricName: RestingKeys
       Namespace: Shardlane
@@ -567,26 +561,22 @@ Resources:
     Properties:
       AlarmDescription: !Sub
       - '${Consumer}: DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays
-        all shards. The usual cause is many parked keys on a large stream. Run `shardlane parked --function
-        ${Target} --region ${AWS::Region}` to see the errors, fix the cause, then redrive.'
-      - Target: !If
-        - HasAlias
-        - !Sub '${FunctionName}:${FunctionAlias}'
-        - !Ref 'FunctionName'
+        all shards. The usual cause is many parked keys on a large stream. Fix the cause, then redrive.
+        This alarm counts events, so OK does not mean repaired. First command: `shardlane parked --function
+        ${Target} --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#table-throttling
+        in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-table-throttling'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 5
       EvaluationPeriods: 10
       Metrics:
-      - Expression: FILL(reads, 0) + FILL(writes, 0)
-        Id: expr_1
-        ReturnData: true
+      - {Expression: 'FILL(reads, 0) + FILL(writes, 0)', Id: expr_1, ReturnData: true}
       - Id: reads
         MetricStat:
           Metric:
             Dimensions:
-            - Name: TableName
-              Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']
+            - {Name: TableName, Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']}
             MetricName: ReadThrottleEvents
             Namespace: AWS/DynamoDB
           Period: 60
@@ -596,8 +586,7 @@ Resources:
         MetricStat:
           Metric:
             Dimensions:
-            - Name: TableName
-              Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']
+            - {Name: TableName, Value: !If [CreatesTable, !Ref 'LotTable', !Ref 'ParkingTableName']}
             MetricName: WriteThrottleEvents
             Namespace: AWS/DynamoDB
           Period: 60
@@ -610,14 +599,17 @@ Resources:
   Alarmsschedule:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: !Sub '${Consumer}: EventBridge cannot invoke the function, so parked keys
-        are not redriven. Check that the function''s resource policy still allows the redrive rule.'
+      AlarmDescription: !Sub
+      - '${Consumer}: EventBridge cannot invoke the function, so parked keys are not redriven. Check
+        that the function''s resource policy still allows the redrive rule. This alarm counts events,
+        so OK does not mean repaired. First command: `aws lambda get-policy --function-name ${Target}
+        --region ${AWS::Region}`. Runbook: docs/operations/runbooks.md#schedule in shardlane.'
+      - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-schedule'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
-      - Name: RuleName
-        Value: !Ref 'Redrive'
+      - {Name: RuleName, Value: !Ref 'Redrive'}
       EvaluationPeriods: 5
       MetricName: FailedInvocations
       Namespace: AWS/Events
@@ -632,67 +624,65 @@ Resources:
     Properties:
       AlarmDescription: !If
       - IsPaused
-      - !Sub '${Consumer}: The consumer is paused and has not read the stream for ${PauseAlarmHours}
-        hours. Records expire after the stream''s retention period. Resume it, or raise that limit
-        now.'
+      - !Sub
+        - '${Consumer}: The consumer is paused and has not read the stream for ${PauseAlarmHours}
+          hours. Records expire after the stream''s retention period. Resume it, or raise that limit
+          now. First command: `aws lambda list-event-source-mappings --function-name ${Target} --region
+          ${AWS::Region}`. Runbook: docs/operations/runbooks.md#paused in shardlane.'
+        - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
       - !If
         - HasFanOutMetrics
-        - !Sub '${Consumer}: The event source mapping has not subscribed to a shard for 10 minutes.
-          Check that it exists, is enabled and has permission to read the stream.'
-        - !Sub '${Consumer}: The event source mapping has not polled the stream for 5 minutes. Check
-          that it exists, is enabled and has permission to read the stream.'
-      AlarmName: !Sub
-      - ${AWS::StackName}-${Consumer}-${DeadOrPaused}
-      - DeadOrPaused: !If [IsPaused, paused, dead]
+        - !Sub
+          - '${Consumer}: The event source mapping has not subscribed to a shard for 10 minutes. Check
+            that it exists, is enabled and has permission to read the stream. First command: `aws
+            lambda list-event-source-mappings --function-name ${Target} --region ${AWS::Region}`.
+            Runbook: docs/operations/runbooks.md#dead in shardlane.'
+          - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
+        - !Sub
+          - '${Consumer}: The event source mapping has not polled the stream for 5 minutes. Check
+            that it exists, is enabled and has permission to read the stream. First command: `aws
+            lambda list-event-source-mappings --function-name ${Target} --region ${AWS::Region}`.
+            Runbook: docs/operations/runbooks.md#dead in shardlane.'
+          - {Target: !If [HasAlias, !Sub '${FunctionName}:${FunctionAlias}', !Ref 'FunctionName']}
+      AlarmName: !Sub ['${AWS::StackName}-${Consumer}-${DeadOrPaused}', {DeadOrPaused: !If [IsPaused,
+            paused, dead]}]
       ComparisonOperator: LessThanThreshold
-      DatapointsToAlarm: !If
-      - IsPaused
-      - !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720]
-      - !If [HasFanOutMetrics, 10, 5]
+      DatapointsToAlarm: !If [IsPaused, !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720], !If [
+          HasFanOutMetrics, 10, 5]]
       Dimensions: !If
       - HasFanOutMetrics
       - - Name: ConsumerName
-          Value: !Select
-          - 0
-          - !Split
-            - ':'
-            - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
-        - Name: StreamName
-          Value: !Select [1, !Split [/, !Ref 'StreamArn']]
-      - - Name: EventSourceMappingUUID
-          Value: !Ref 'Mapping'
-      EvaluationPeriods: !If
-      - IsPaused
-      - !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720]
-      - !If [HasFanOutMetrics, 10, 5]
+          Value: !Select [0, !Split [':', !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]]]
+        - {Name: StreamName, Value: !Select [1, !Split [/, !Ref 'StreamArn']]}
+      - - {Name: EventSourceMappingUUID, Value: !Ref 'Mapping'}
+      EvaluationPeriods: !If [IsPaused, !If [HasHourlyPauseAlarm, !Ref 'PauseAlarmHours', 720], !If [
+          HasFanOutMetrics, 10, 5]]
       MetricName: !If [HasFanOutMetrics, SubscribeToShard.Success, PolledEventCount]
       Namespace: !If [HasFanOutMetrics, AWS/Kinesis, AWS/Lambda]
       Period: !If [HasHourlyPauseAlarm, 3600, 60]
       Statistic: SampleCount
       Threshold: 1
       TreatMissingData: breaching
-      WarmUpConfiguration:
-        WarmUpPeriodDurationInMinutes: 15
+      WarmUpConfiguration: {WarmUpPeriodDurationInMinutes: 15}
       AlarmActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
       OKActions: !If [HasTopic, [!Ref 'AlarmTopicArn'], !Ref 'AWS::NoValue']
     Condition: HasReadMetrics
   Alarmsbehind:
     Type: AWS::CloudWatch::Alarm
     Properties:
-      AlarmDescription: !Sub '${Consumer}: The enhanced fan-out consumer is more than 12 hours behind,
-        which is half of the retention period. Increase the retention period now.'
+      AlarmDescription: !Sub
+      - '${Consumer}: The enhanced fan-out consumer is more than 12 hours behind, which is half of
+        the retention period. Increase the retention period now. First command: `aws kinesis increase-stream-retention-period
+        --stream-name ${StreamName} --retention-period-hours 168 --region ${AWS::Region}`. Runbook:
+        docs/operations/runbooks.md#behind in shardlane.'
+      - {StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]}
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-behind'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: ConsumerName
-        Value: !Select
-        - 0
-        - !Split
-          - ':'
-          - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
-      - Name: StreamName
-        Value: !Select [1, !Split [/, !Ref 'StreamArn']]
+        Value: !Select [0, !Split [':', !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]]]
+      - {Name: StreamName, Value: !Select [1, !Split [/, !Ref 'StreamArn']]}
       EvaluationPeriods: 5
       MetricName: SubscribeToShardEvent.MillisBehindLatest
       Namespace: AWS/Kinesis
@@ -707,19 +697,16 @@ Resources:
     Type: AWS::CloudWatch::Alarm
     Properties:
       AlarmDescription: !Sub '${Consumer}: SubscribeToShard calls were rejected in 3 of the last 5
-        minutes. Check whether another application uses the same enhanced fan-out consumer.'
+        minutes. Check whether another application uses the same enhanced fan-out consumer. This alarm
+        counts events, so OK does not mean repaired. First command: `shardlane stuck --region ${AWS::Region}`.
+        Runbook: docs/operations/runbooks.md#subscribe in shardlane.'
       AlarmName: !Sub '${AWS::StackName}-${Consumer}-subscribe'
       ComparisonOperator: GreaterThanThreshold
       DatapointsToAlarm: 3
       Dimensions:
       - Name: ConsumerName
-        Value: !Select
-        - 0
-        - !Split
-          - ':'
-          - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
-      - Name: StreamName
-        Value: !Select [1, !Split [/, !Ref 'StreamArn']]
+        Value: !Select [0, !Split [':', !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]]]
+      - {Name: StreamName, Value: !Select [1, !Split [/, !Ref 'StreamArn']]}
       EvaluationPeriods: 5
       MetricName: SubscribeToShard.RateExceeded
       Namespace: AWS/Kinesis
@@ -733,10 +720,9 @@ Resources:
   Dashboard:
     Type: AWS::CloudWatch::Dashboard
     Properties:
-      DashboardBody: !If
-      - FanOut
-      - !Sub
-        - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
+      DashboardBody: !Join
+      - ''
+      - - !Sub '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
           Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
           to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
           age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
@@ -744,67 +730,61 @@ Resources:
           Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
           keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
           of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
-          failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-table-throttling","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-behind","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
-          Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
-          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
-          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
-          failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
-          to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
-          errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
-          queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
-          message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
-          Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
-          data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
-          (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
-          read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
-          per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":0,"y":33,"properties":{"view":"timeSeries","title":"Fan-out
-          consumer lag (ms)","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShardEvent.MillisBehindLatest","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":39,"properties":{"markdown":"##
-          Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":40,"properties":{"view":"timeSeries","title":"Stream
-          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-          reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-          writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
-          reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":40,"properties":{"view":"timeSeries","title":"Lambda
-          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":40,"properties":{"view":"timeSeries","title":"SubscribeToShard
-          calls per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShard.Success","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
-          successful","period":60,"stat":"Sum"}],["AWS/Kinesis","SubscribeToShard.RateExceeded","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
-          rejected","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-        - DeadOrPaused: !If [IsPaused, paused, dead]
-          StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
-          StreamConsumerName: !Select
-          - 0
-          - !Split
-            - ':'
-            - !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]
-      - !Sub
-        - '{"widgets":[{"type":"text","width":24,"height":1,"x":0,"y":0,"properties":{"markdown":"##
-          Latency"}},{"type":"metric","width":8,"height":6,"x":0,"y":1,"properties":{"view":"timeSeries","title":"Arrival
-          to handler (ms), requires LATENCY_METRIC=true","region":"${AWS::Region}","metrics":[["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["Shardlane","ArrivalToHandlerLatency","consumer","${Consumer}","function","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":1,"properties":{"view":"timeSeries","title":"Iterator
-          age (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","IteratorAge","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":1,"properties":{"view":"timeSeries","title":"Invocation
-          duration (ms)","region":"${AWS::Region}","metrics":[["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p50","period":60,"stat":"p50"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p90","period":60,"stat":"p90"}],["AWS/Lambda","Duration","FunctionName","${FunctionName}",{"label":"p99","period":60,"stat":"p99"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":7,"properties":{"markdown":"##
-          Parking lot"}},{"type":"metric","width":8,"height":6,"x":0,"y":8,"properties":{"view":"timeSeries","title":"Parked
-          keys","region":"${AWS::Region}","metrics":[["Shardlane","ParkedKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":8,"properties":{"view":"timeSeries","title":"Age
-          of the oldest parked key (s)","region":"${AWS::Region}","metrics":[["Shardlane","OldestParkedKeyAge","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":8,"properties":{"view":"timeSeries","title":"Keys
-          failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-failed","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-dropped","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-on-failure","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-throttled","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-destination","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-iterator-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-losing","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-parked-age","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-resting","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-table-throttling","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-schedule","arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}-${DeadOrPaused}"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
-          Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
-          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
-          failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
-          failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
-          to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
-          errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
-          queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
-          message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
-          Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
-          data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
-          (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
-          read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
-          per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":33,"properties":{"markdown":"##
-          Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":34,"properties":{"view":"timeSeries","title":"Stream
-          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-          reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
-          writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
-          reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":34,"properties":{"view":"timeSeries","title":"Lambda
-          throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
-        - DeadOrPaused: !If [IsPaused, paused, dead]
-          StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
+          failing for over 24 hours","region":"${AWS::Region}","metrics":[["Shardlane","RestingKeys","consumer","${Consumer}","function","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},'
+        - !If
+          - FanOut
+          - !Sub
+            - '{"type":"alarm","width":24,"height":6,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["${Alarm}-failed","${Alarm}-dropped","${Alarm}-on-failure","${Alarm}-on-failure-queue","${Alarm}-throttled","${Alarm}-destination","${Alarm}-iterator-age","${Alarm}-losing","${Alarm}-parked","${Alarm}-parked-age","${Alarm}-resting","${Alarm}-table-throttling","${Alarm}-schedule","${Alarm}-${DeadOrPaused}","${Alarm}-behind","${Alarm}-subscribe"]}},{"type":"text","width":24,"height":1,"x":0,"y":20,"properties":{"markdown":"##
+              Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":21,"properties":{"view":"timeSeries","title":"Handler
+              failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":21,"properties":{"view":"timeSeries","title":"Mapping
+              failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
+              failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
+              to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
+              errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":21,"properties":{"view":"timeSeries","title":"On-failure
+              queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
+              message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":27,"properties":{"markdown":"##
+              Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":28,"properties":{"view":"timeSeries","title":"Incoming
+              data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
+              (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":28,"properties":{"view":"timeSeries","title":"Records
+              read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":28,"properties":{"view":"timeSeries","title":"Invocations
+              per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":0,"y":34,"properties":{"view":"timeSeries","title":"Fan-out
+              consumer lag (ms)","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShardEvent.MillisBehindLatest","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}","period":60,"stat":"Maximum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":40,"properties":{"markdown":"##
+              Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":41,"properties":{"view":"timeSeries","title":"Stream
+              throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+              reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+              writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
+              reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":41,"properties":{"view":"timeSeries","title":"Lambda
+              throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":41,"properties":{"view":"timeSeries","title":"SubscribeToShard
+              calls per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","SubscribeToShard.Success","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
+              successful","period":60,"stat":"Sum"}],["AWS/Kinesis","SubscribeToShard.RateExceeded","ConsumerName","${StreamConsumerName}","StreamName","${StreamName}",{"label":"${StreamConsumerName}
+              rejected","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
+            - DeadOrPaused: !If [IsPaused, paused, dead]
+              Alarm: !Sub 'arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}'
+              StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
+              StreamConsumerName: !Select [0, !Split [':', !Select [3, !Split [/, !Sub '${StreamConsumerArn}///']]]]
+          - !Sub
+            - '{"type":"alarm","width":24,"height":5,"x":0,"y":14,"properties":{"title":"Alarms","alarms":["${Alarm}-failed","${Alarm}-dropped","${Alarm}-on-failure","${Alarm}-on-failure-queue","${Alarm}-throttled","${Alarm}-destination","${Alarm}-iterator-age","${Alarm}-losing","${Alarm}-parked","${Alarm}-parked-age","${Alarm}-resting","${Alarm}-table-throttling","${Alarm}-schedule","${Alarm}-${DeadOrPaused}"]}},{"type":"text","width":24,"height":1,"x":0,"y":19,"properties":{"markdown":"##
+              Failures"}},{"type":"metric","width":8,"height":6,"x":0,"y":20,"properties":{"view":"timeSeries","title":"Handler
+              failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["Shardlane","FailedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"failed","period":60,"stat":"Sum"}],["Shardlane","RetriedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"retried","period":60,"stat":"Sum"}],["Shardlane","ParkedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"parked","period":60,"stat":"Sum"}],["Shardlane","DroppedRecords","consumer","${Consumer}","function","${FunctionName}",{"label":"dropped","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":20,"properties":{"view":"timeSeries","title":"Mapping
+              failures (records per minute): ${Consumer}","region":"${AWS::Region}","metrics":[["AWS/Lambda","FailedInvokeEventCount","EventSourceMappingUUID","${Mapping}",{"label":"in
+              failed invocations","period":60,"stat":"Sum"}],["AWS/Lambda","OnFailureDestinationDeliveredEventCount","EventSourceMappingUUID","${Mapping}",{"label":"sent
+              to the on-failure destination","period":60,"stat":"Sum"}],["AWS/Lambda","DroppedEventCount","EventSourceMappingUUID","${Mapping}",{"label":"dropped","period":60,"stat":"Sum"}],["AWS/Lambda","DestinationDeliveryFailures","FunctionName","${FunctionName}",{"label":"destination
+              errors","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":20,"properties":{"view":"timeSeries","title":"On-failure
+              queue","region":"${AWS::Region}","metrics":[["AWS/SQS","ApproximateNumberOfMessagesVisible","QueueName","${OnFailure.QueueName}",{"label":"messages","period":60,"stat":"Maximum"}],["AWS/SQS","ApproximateAgeOfOldestMessage","QueueName","${OnFailure.QueueName}",{"label":"oldest
+              message (s, right axis)","period":60,"stat":"Maximum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":26,"properties":{"markdown":"##
+              Throughput"}},{"type":"metric","width":8,"height":6,"x":0,"y":27,"properties":{"view":"timeSeries","title":"Incoming
+              data per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","IncomingRecords","StreamName","${StreamName}",{"label":"records","period":60,"stat":"Sum"}],["AWS/Kinesis","IncomingBytes","StreamName","${StreamName}",{"label":"bytes
+              (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":27,"properties":{"view":"timeSeries","title":"Records
+              read per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","PolledEventCount","EventSourceMappingUUID","${Mapping}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":16,"y":27,"properties":{"view":"timeSeries","title":"Invocations
+              per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Invocations","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}},{"type":"text","width":24,"height":1,"x":0,"y":33,"properties":{"markdown":"##
+              Throttles"}},{"type":"metric","width":8,"height":6,"x":0,"y":34,"properties":{"view":"timeSeries","title":"Stream
+              throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Kinesis","ReadProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+              reads","period":60,"stat":"Sum"}],["AWS/Kinesis","WriteProvisionedThroughputExceeded","StreamName","${StreamName}",{"label":"throttled
+              writes","period":60,"stat":"Sum"}],["AWS/Kinesis","GetRecords.Success","StreamName","${StreamName}",{"label":"successful
+              reads (right axis)","period":60,"stat":"Sum","yAxis":"right"}]],"yAxis":{"left":{"min":0,"showUnits":false},"right":{"min":0,"showUnits":false}}}},{"type":"metric","width":8,"height":6,"x":8,"y":34,"properties":{"view":"timeSeries","title":"Lambda
+              throttles per minute","region":"${AWS::Region}","metrics":[["AWS/Lambda","Throttles","FunctionName","${FunctionName}",{"label":"${Consumer}","period":60,"stat":"Sum"}]],"yAxis":{"left":{"min":0,"showUnits":false}}}}]}'
+            - DeadOrPaused: !If [IsPaused, paused, dead]
+              Alarm: !Sub 'arn:${AWS::Partition}:cloudwatch:${AWS::Region}:${AWS::AccountId}:alarm:${AWS::StackName}-${Consumer}'
+              StreamName: !Select [1, !Split [/, !Ref 'StreamArn']]
       DashboardName: !Sub '${AWS::StackName}-${AWS::Region}'
     Condition: HasDashboard

@@ -1,14 +1,14 @@
-"""CloudWatch alarms. ``docs/operations/runbooks.md`` has a runbook for each."""
+"""CloudWatch alarms. ``runbooks`` has the first command and the runbook for each."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import cast
 
 import jsii
-from aws_cdk import Annotations, Aws, CfnCondition, Duration, Fn, Stack, Token
+from aws_cdk import Annotations, CfnCondition, Duration, Fn, Stack, Token
 from aws_cdk import aws_cloudwatch as cloudwatch
 from aws_cdk import aws_cloudwatch_actions as actions
 from aws_cdk import aws_sns as sns
@@ -20,13 +20,23 @@ from .compat import accepts_topic
 from .metrics import (
     Watched,
     behind_latest,
+    queued_messages,
     schedule_metric,
     stream_metric,
     table_throttles,
     worker_metric,
 )
+from .on_failure import OnFailureQueue
 from .pause import MAX_WINDOW_MIN, Pause, in_words
 from .pause_checks import DeadAlarmCheck
+from .runbooks import (
+    consumer_commands,
+    in_region,
+    next_steps,
+    stream_commands,
+    target_of,
+    worker_commands,
+)
 from .validation import require_integer
 
 MORE_THAN = cloudwatch.ComparisonOperator.GREATER_THAN_THRESHOLD
@@ -137,24 +147,36 @@ class _WarnWithoutActions:
         return []
 
 
-def _command(arguments: str) -> str:
-    """The reader's default Region need not be the alarm's."""
-    return f"`shardlane {arguments} --region {Aws.REGION}`"
-
-
 def _resource(alarm: cloudwatch.Alarm) -> cloudwatch.CfnAlarm:
     return cast(cloudwatch.CfnAlarm, alarm.node.default_child)
 
 
+def _counts_events(metric: cloudwatch.IMetric) -> bool:
+    """An alarm on a sum returns to OK when the events stop, whatever became of their records."""
+    if isinstance(metric, cloudwatch.MathExpression):
+        return all(map(_counts_events, metric.using_metrics.values()))
+    return isinstance(metric, cloudwatch.Metric) and metric.statistic == "Sum"
+
+
 class AlarmGroup(Construct):
-    """Alarms about one subject, each named ``<prefix><subject>-<what>``."""
+    """Alarms about one subject, each named ``<prefix><subject>-<what>``.
+
+    ``commands`` has the first command for each alarm that has a runbook. An alarm that an app adds
+    has neither.
+    """
 
     def __init__(
-        self, scope: Construct, construct_id: str, subject: str, props: AlarmProps
+        self,
+        scope: Construct,
+        construct_id: str,
+        subject: str,
+        props: AlarmProps,
+        commands: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(scope, construct_id)
         self._subject = subject
         self._props = props
+        self._commands = commands or {}
         self.by_name: dict[str, cloudwatch.Alarm] = {}
         self._names = _AlarmNames.of(self)
         if props.topic is not None:
@@ -179,8 +201,11 @@ class AlarmGroup(Construct):
         Most metrics have data only while records arrive, so by default missing data is healthy.
         ``suffix`` replaces ``what`` at the end of the alarm's name.
         """
-        name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{suffix or what}"
+        ending = suffix or what
+        name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{ending}"
         self._names.claim(name, self)
+        if command := self._commands.get(ending):
+            reason += " " + next_steps(ending, command, counts_events=_counts_events(metric))
         alarm = self.by_name[what] = cloudwatch.Alarm(
             self,
             what,
@@ -253,17 +278,15 @@ class AlarmGroup(Construct):
     def _parking(
         self,
         maximum_of: Callable[[str], cloudwatch.Metric],
-        lot_options: str,
         max_parked_keys: int | None = None,
     ) -> None:
         keys, age_s = self._props.parked_keys_threshold, self._props.parked_after_s
         keys = min(keys, max_parked_keys or keys)
-        command = _command(f"parked {lot_options}")
         self.add(
             "parked",
             maximum_of("ParkedKeys"),
-            f"The number of parked keys is {keys} or more. Run {command} to see the "
-            "errors, and check for a recent producer or handler release.",
+            f"The number of parked keys is {keys} or more. Check for a recent producer or "
+            "handler release.",
             above=keys,
             comparison=cloudwatch.ComparisonOperator.GREATER_THAN_OR_EQUAL_TO_THRESHOLD,
             missing=NO_DATA_CHANGES_NOTHING,
@@ -271,16 +294,16 @@ class AlarmGroup(Construct):
         self.add(
             "parked-age",
             maximum_of("OldestParkedKeyAge"),
-            f"A key has been parked for more than {age_s} seconds. Run {command} to see "
-            "the error, fix the handler or the record, then redrive.",
+            f"A key has been parked for more than {age_s} seconds. Fix the handler or the "
+            "record, then redrive.",
             above=age_s,
             missing=NO_DATA_CHANGES_NOTHING,
         )
         self.add(
             "resting",
             maximum_of("RestingKeys"),
-            "A parked key has been failing for 24 hours and is now retried only once a day. Run "
-            f"{command} to see the error, fix the handler or the record, then redrive.",
+            "A parked key has been failing for 24 hours and is now retried only once a day. Fix "
+            "the handler or the record, then redrive.",
             missing=NO_DATA_CHANGES_NOTHING,
         )
 
@@ -290,6 +313,9 @@ class ConsumerAlarms(AlarmGroup):
 
     `KeyedConsumer` creates these by default. None of them uses Lambda's `Errors` metric, which
     omits partial batch failures and includes the timeouts of keys that are already parked.
+
+    An `OnFailureQueue` has one `on-failure-queue` alarm. If consumers share the queue, the first
+    `ConsumerAlarms` creates that alarm, with its own name and topic.
 
     Args:
         scope: The parent construct.
@@ -320,17 +346,18 @@ class ConsumerAlarms(AlarmGroup):
         name: str | None = None,
         mapping_only: bool = False,
     ) -> None:
-        super().__init__(scope, construct_id, name or watched.consumer, props)
+        commands = consumer_commands(watched, props.retention_hours)
+        super().__init__(scope, construct_id, name or watched.consumer, props, commands)
         self._watched = watched
-        self._function_option = f"--function {watched.function_name.removesuffix(':$LATEST')}"
         self._mapping_failures()
+        if watched.on_failure_queue is not None and not watched.on_failure_queue.has_alarm:
+            self._queue(watched.on_failure_queue)
         if not mapping_only:
             self._function_failures()
             self._lag("iterator-age", watched.iterator_age(), watched.timeout_s or 0)
             if watched.parks:
                 self._parking(
                     lambda metric: watched.of_processor(metric, statistic="Maximum"),
-                    self._function_option,
                     watched.max_parked_keys,
                 )
             if watched.parking_table is not None:
@@ -352,8 +379,7 @@ class ConsumerAlarms(AlarmGroup):
             self._watched.of_mapping("FailedInvokeEventCount"),
             "Batches failed, timed out or ended early in 3 of the last 5 minutes. A shard is "
             "blocked while Lambda retries its batch, and a record that hangs costs at least two "
-            "timeouts. If FailedRecords is 0, batches may be too large for the function's timeout. "
-            f"Run {_command('stuck')} to find the cause.",
+            "timeouts. If FailedRecords is 0, batches may be too large for the function's timeout.",
             minutes=(3, 5),
         )
         self.add(
@@ -375,7 +401,22 @@ class ConsumerAlarms(AlarmGroup):
         source = f"--from-sqs {self._watched.on_failure_queue_arn or 'QUEUE'}"
         if bucket is not None:
             source = f"--from-s3 s3://{bucket}/aws/lambda/ --journal redrive.journal"
-        return _command(f"redrive {source} {self._function_option}")
+        return in_region(f"shardlane redrive {source} --function {target_of(self._watched)}")
+
+    def _queue(self, queue: OnFailureQueue) -> None:
+        # The command names no function, because the queue can have messages of several.
+        resend = in_region(f"shardlane redrive --from-sqs {queue.queue_arn}")
+        self.add(
+            "on-failure-queue",
+            queued_messages(queue.queue_name),
+            f"The on-failure queue is not empty. Fix the cause, then run {resend} before the "
+            "discarded records expire from the stream.",
+            # The counts are approximate, so one empty minute must not end the alarm.
+            minutes=(1, 5),
+            # SQS publishes nothing for an inactive queue. Only a count of zero shows it is empty.
+            missing=NO_DATA_CHANGES_NOTHING,
+        )
+        queue.has_alarm = True
 
     def _function_failures(self) -> None:
         self.add(
@@ -397,9 +438,8 @@ class ConsumerAlarms(AlarmGroup):
             "table-throttling",
             table_throttles(name),
             "DynamoDB throttled the parking table in 5 of the last 10 minutes, which delays all "
-            "shards. The usual cause is many parked keys on a large stream. Run "
-            f"{_command(f'parked {self._function_option}')} to see the errors, fix the cause, "
-            "then redrive.",
+            "shards. The usual cause is many parked keys on a large stream. Fix the cause, then "
+            "redrive.",
             above=MAX_THROTTLES_PER_MIN,
             minutes=(5, 10),
         )
@@ -523,7 +563,7 @@ class StreamAlarms(AlarmGroup):
         self, scope: Construct, construct_id: str, *, stream_name: str, props: AlarmProps
     ) -> None:
         subject = stream_name if props.name_prefix == "" else "stream"
-        super().__init__(scope, construct_id, subject, props)
+        super().__init__(scope, construct_id, subject, props, stream_commands(stream_name))
         self.add(
             "reads-throttled",
             stream_metric("ReadProvisionedThroughputExceeded", stream_name),
@@ -552,9 +592,17 @@ class WorkerAlarms(AlarmGroup):
         application: str,
         props: AlarmProps,
         parking_table: str = "TABLE",
+        log_group: str = "LOG_GROUP",
     ) -> None:
         subject = application if props.name_prefix == "" else "worker"
-        super().__init__(scope, construct_id, subject, props)
+        commands = worker_commands(
+            stream_name=stream_name,
+            retention_hours=props.retention_hours,
+            application=application,
+            table=parking_table,
+            log_group=log_group,
+        )
+        super().__init__(scope, construct_id, subject, props, commands)
 
         def metric(name: str, statistic: str = "Maximum") -> cloudwatch.Metric:
             return worker_metric(name, stream_name, application, statistic=statistic)
@@ -566,7 +614,7 @@ class WorkerAlarms(AlarmGroup):
             f"No worker has published metrics for {props.silent_after_min} minutes.",
         )
         self._lag("late", metric("Lag"))
-        self._parking(metric, f"--table {parking_table} --consumer {application}")
+        self._parking(metric)
         self.add(
             "stalled",
             metric("StalledShards"),

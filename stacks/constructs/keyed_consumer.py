@@ -225,6 +225,7 @@ class KeyedConsumer(Construct):
         age_s = None if self.props.age_s == ENDLESS_AGE_S else self.props.age_s
         pause = Pause(max_record_age_s=age_s, retention_hours=self.source.retention_hours)
         stream, fan_out = self.source.stream, self.source.consumer
+        queue = self.on_failure if isinstance(self.on_failure, OnFailureQueue) else None
         return Watched(
             function_name=function.function_name,
             mapping_id=self.mapping_id,
@@ -240,6 +241,7 @@ class KeyedConsumer(Construct):
             max_parked_keys=self._max_parked_keys,
             on_failure_queue_arn=getattr(self.on_failure, "queue_arn", None),
             on_failure_bucket=getattr(self.on_failure, "bucket_name", None),
+            on_failure_queue=queue,
         )
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:

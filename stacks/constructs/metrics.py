@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from aws_cdk import Duration
 from aws_cdk import aws_cloudwatch as cloudwatch
 
+from .on_failure import OnFailureQueue
 from .pause import Pause
 
 PERIOD = Duration.minutes(1)
@@ -87,6 +88,24 @@ def table_throttles(table_name: str) -> cloudwatch.MathExpression:
     )
 
 
+def queued_messages(queue_name: str) -> cloudwatch.MathExpression:
+    """Returns the number of messages in an SQS queue, including those that a reader has received.
+
+    The sum counts one missing operand as zero (CloudWatch User Guide, "Using math expressions").
+    ``FILL`` is not used, because it would report an empty queue whenever the metrics are late.
+    """
+
+    def count(state: str) -> cloudwatch.Metric:
+        name = f"ApproximateNumberOfMessages{state}"
+        return metric("AWS/SQS", name, {"QueueName": queue_name}, statistic="Maximum")
+
+    return cloudwatch.MathExpression(
+        expression="visible + in_flight",
+        using_metrics={"visible": count("Visible"), "in_flight": count("NotVisible")},
+        period=PERIOD,
+    )
+
+
 def worker_metric(
     name: str, stream_name: str, application: str, *, label: str | None = None, statistic: str
 ) -> cloudwatch.Metric:
@@ -115,6 +134,8 @@ class Watched:
         max_parked_keys: The limit on parked keys, at which the `parked` alarm fires at the latest.
         on_failure_queue_arn: The ARN of the on-failure destination, if that is a queue.
         on_failure_bucket: The name of the on-failure destination, if that is a bucket.
+        on_failure_queue: The destination, if that is an `OnFailureQueue`, for the alarm on its
+            messages.
 
     Example:
         ```python
@@ -138,6 +159,7 @@ class Watched:
     max_parked_keys: int | None = None
     on_failure_queue_arn: str | None = None
     on_failure_bucket: str | None = None
+    on_failure_queue: OnFailureQueue | None = None
 
     @property
     def _unqualified_name(self) -> str:

@@ -29,6 +29,9 @@ class OnFailureQueue(sqs.Queue):
         removal_policy: What happens to the queue when it is removed from the stack. By default it
             is retained, unless the deployment that creates it is rolled back.
 
+    Attributes:
+        has_alarm (bool): Whether a consumer has created the queue's `on-failure-queue` alarm.
+
     Example:
         ```python
         queue = OnFailureQueue(stack, "Discarded", retention_days=7)
@@ -53,6 +56,7 @@ class OnFailureQueue(sqs.Queue):
             retention_period=Duration.days(retention_days),
             removal_policy=removal_policy,
         )
+        self.has_alarm = False
         acknowledge_dead_letter_queue(self)
 
 

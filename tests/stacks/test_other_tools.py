@@ -3,6 +3,7 @@
 import json
 import re
 from datetime import datetime
+from operator import itemgetter
 
 import pytest
 
@@ -106,7 +107,7 @@ def test_the_template_is_generated_from_the_construct(templates):
     text = generator.generate(templates["polled"], templates["pushed"])
     assert (ROOT / TEMPLATE).read_text("utf-8") == text
     assert not re.search(rf"billing|\bmy-|{app.ACCOUNT}|{app.REGION}", text)
-    assert len(text) < 51_200, "a larger template must be uploaded to S3"
+    assert len(text.replace("\n", "\r\n").encode()) < 51_200, "a larger one needs S3"
     assert main(["lint", "--strict", str(ROOT / TEMPLATE)]) == 0
 
 
@@ -212,7 +213,8 @@ def both(request, templates):
     name, text = request.param, RECORDING.read_text("utf-8")
     for ours, theirs in (("parking", "LotTable"), ("redrive", "Redrive")):
         text = text.replace(f"{name}-billing-{ours}", f"{name}-{theirs}")
-    recording = json.loads(text.replace(f":{name}-billing-on-failure", f":{name}-OnFailure"))
+    queue = rf'(:|"QueueName": "){name}-billing-on-failure'
+    recording = json.loads(re.sub(queue, rf"\1{name}-OnFailure", text))
     assert recording["source_digest"] == source_digest(), (
         "the Terraform module has changed: run `python tools/check_terraform.py --update`"
     )
@@ -279,12 +281,14 @@ def as_query(given):
 
 def test_terraform_has_the_same_alarms(both):
     construct, module = both
-    throttling = as_arguments(construct.pop("Alarmstablethrottling"))
-    throttling["metric_query"] = [as_query(each) for each in throttling.pop("metrics")]
-    expected = {throttling["alarm_name"]: throttling | {"actions_enabled": True}}
-    (planned,) = (each for each in module["aws_cloudwatch_metric_alarm"] if "metric_query" in each)
-    queries = sorted(planned["metric_query"], key=lambda each: each["id"])
-    planned["metric_query"] = [{x: y for x, y in each.items() if y} for each in queries]
+    expected, by_id = {}, itemgetter("id")
+    for name in ("Alarmstablethrottling", "Alarmsonfailurequeue"):
+        alarm = as_arguments(construct.pop(name))
+        alarm["metric_query"] = sorted(map(as_query, alarm.pop("metrics")), key=by_id)
+        expected[alarm["alarm_name"]] = alarm | {"actions_enabled": True}
+    for planned in (x for x in module["aws_cloudwatch_metric_alarm"] if "metric_query" in x):
+        queries = sorted(planned["metric_query"], key=by_id)
+        planned["metric_query"] = [{x: y for x, y in each.items() if y} for each in queries]
     for alarm in (as_arguments(each) for each in construct.values() if "AlarmName" in each):
         dimensions = {each["Name"]: each["Value"] for each in alarm.pop("dimensions")}
         alarm.pop("warm_up_configuration", None)  # Earlier providers reject this setting.

@@ -98,6 +98,7 @@ def test_the_alarms_of_a_stage_name_their_function_or_table(otherwise):
     resend = f"redrive --from-s3 s3://{bucket}/aws/lambda/ --journal redrive.journal"
     expected = {
         "stuck",
+        "stuck --stream order-events",
         *(f"{resend} --function {each}" for each in names("AWS::Lambda::Function")),
         f"parked --table {table} --consumer {stack.name}-worker",
         *(f"parked --function {each}" for each in names("AWS::Lambda::Function")),
@@ -116,7 +117,7 @@ def test_the_alarms_of_the_template_and_the_module_name_their_function(variant, 
             each["alarm_description"] for each in planned["aws_cloudwatch_metric_alarm"]
         ],
     }.items():
-        resend = f"redrive --from-sqs arn:aws:sqs:{REGION}:{ACCOUNT}:{queue} --function {target}"
-        commands = ("stuck", f"parked --function {target}", resend)
+        resend = f"redrive --from-sqs arn:aws:sqs:{REGION}:{ACCOUNT}:{queue}"
+        commands = ("stuck", f"parked --function {target}", resend, f"{resend} --function {target}")
         expected = {f"shardlane {each} --region {REGION}" for each in commands}
         assert alarm_commands(descriptions) == expected

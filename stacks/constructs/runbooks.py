@@ -1,0 +1,85 @@
+"""The end of each alarm's description: the first command to run and the alarm's runbook."""
+
+from __future__ import annotations
+
+from aws_cdk import Aws
+
+from .metrics import Watched
+
+RUNBOOKS = "docs/operations/runbooks.md"
+"""The page of shardlane's manual that has a section for each alarm."""
+MAX_RETENTION_HOURS = 8_760
+
+
+def in_region(command: str) -> str:
+    """The reader's default Region need not be the alarm's."""
+    return f"`{command} --region {Aws.REGION}`"
+
+
+def next_steps(section: str, command: str, *, counts_events: bool) -> str:
+    caveat = "This alarm counts events, so OK does not mean repaired. " if counts_events else ""
+    return (
+        f"{caveat}First command: {in_region(command)}. Runbook: {RUNBOOKS}#{section} in shardlane."
+    )
+
+
+def consumer_commands(watched: Watched, retention_hours: int) -> dict[str, str]:
+    """Returns the first command for each alarm of a Lambda consumer."""
+    target = target_of(watched)
+    return {
+        **dict.fromkeys(
+            ("failed", "iterator-age", "on-failure", "on-failure-queue", "subscribe"),
+            "shardlane stuck",
+        ),
+        **dict.fromkeys(
+            ("parked", "parked-age", "resting", "table-throttling"),
+            f"shardlane parked --function {target}",
+        ),
+        **dict.fromkeys(
+            ("dead", "paused", "dropped", "destination"),
+            f"aws lambda list-event-source-mappings --function-name {target}",
+        ),
+        **dict.fromkeys(
+            ("losing", "behind"), _increase_retention(watched.stream_name, retention_hours)
+        ),
+        "schedule": f"aws lambda get-policy --function-name {target}",
+        "throttled": "aws lambda get-function-concurrency --function-name "
+        + target.partition(":")[0],
+    }
+
+
+def stream_commands(stream_name: str) -> dict[str, str]:
+    return {
+        "reads-throttled": f"shardlane stuck --stream {stream_name}",
+        "writes-throttled": f"aws kinesis describe-stream-summary --stream-name {stream_name}",
+    }
+
+
+def worker_commands(
+    *, stream_name: str, retention_hours: int, application: str, table: str, log_group: str
+) -> dict[str, str]:
+    return {
+        **dict.fromkeys(
+            ("silent", "late", "stalled", "gaps", "checkpoint-age", "held-up"),
+            f"aws logs tail {log_group} --since 1h",
+        ),
+        **dict.fromkeys(
+            ("parked", "parked-age", "resting"),
+            f"shardlane parked --table {table} --consumer {application}",
+        ),
+        "losing": _increase_retention(stream_name, retention_hours),
+    }
+
+
+def target_of(watched: Watched) -> str:
+    """Returns the function's name, with the alias or version that the mapping invokes."""
+    return watched.function_name.removesuffix(":$LATEST")
+
+
+def _increase_retention(stream_name: str, retention_hours: int) -> str:
+    """Adds six days, which makes a week of the default retention period."""
+    hours = min(retention_hours + 144, MAX_RETENTION_HOURS)
+    return (
+        f"aws kinesis increase-stream-retention-period --stream-name {stream_name} "
+        f"--retention-period-hours {hours}"
+    )
