@@ -61,6 +61,7 @@ class FunctionRedrive:
         while pending and stalls < MAX_STALLS:
             report = self._request(list(pending), skip_first, source)
             stalls, error = stalls + 1, report.get("error", "")
+            self._on_handled(sum(each["handled"] for each in report["keys"].values()))
             remaining = self._still_parked(report)
             for hash_, outcome in report["keys"].items():
                 result = pending.pop(hash_)
@@ -78,7 +79,6 @@ class FunctionRedrive:
                         outcome["at"],
                     )
                     yield _checked(result, remaining.get(hash_))
-            self._on_handled(sum(each["handled"] for each in report["keys"].values()))
             if error and len(keys) == 1:
                 break  # release 1c19683 would delete a second record if a skip were repeated
             if error:
