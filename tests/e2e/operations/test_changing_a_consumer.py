@@ -1,0 +1,235 @@
+"""Follows each procedure of changing-a-consumer.md with traffic, parked keys and a discarded batch.
+
+The Python blocks and the commands come from the page.
+"""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from shardlane_lab.aws.template import StreamSpec
+from tests.e2e.docs.commands import check, commands
+from tests.e2e.operations.changed_consumer import (
+    CONSUMER,
+    DASHBOARD,
+    PAGE,
+    PARKED,
+    POWERTOOLS,
+    Operator,
+    blocks,
+)
+from tests.e2e.operations.stage import eventually
+from tests.e2e.operations.updated_stack import HANG_S, MAPPING, AlreadyExistsError, running
+from tests.support.ledger import assert_complete_and_ordered
+
+long = pytest.mark.long("it synthesizes several apps and runs them on the local stack")
+NOTHING_PARKED = "No keys are parked for billing.\n"
+ADOPTS = """
+adopts = KinesisEventSource(stream, starting_position=aws_lambda.StartingPosition.TRIM_HORIZON)
+"""
+
+
+@pytest.fixture
+def operator(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with running((StreamSpec(name="orders"),)) as (stack, run):
+        for name, value in stack.variables().items():
+            monkeypatch.setenv(name, value)
+        yield Operator(stack, run, tmp_path, capsys)
+
+
+def empty_the_queue(operator):
+    operator.command(*next(commands(blocks("Empty the queue and the lot", "sh")[0])))
+    assert operator.queued() == 0
+
+
+def empty_the_queue_and_the_lot(operator):
+    operator.fix_orders()
+    # The page repeats the commands until the last one lists no key.
+    eventually(lambda: operator.follow("Empty the queue and the lot")[-1] == NOTHING_PARKED, HANG_S)
+    assert operator.queued() == 0
+
+
+def start_time(operator):
+    operator.command("shardlane", "stuck", "--stream", "orders")
+    (block,) = blocks("Choose a start time", "python")
+    return re.sub(r"\d{10}", str(operator.incident_s - 15 * 60), block)
+
+
+def check_the_move(operator):
+    """The keys are still parked, and the schedule redrives them once their orders are fixed."""
+    parked, _, stuck = operator.follow("Check the move")
+    assert len(set(re.findall(r"sha256:\w+", parked))) == len(PARKED), parked
+    assert set(re.findall(r"mapping (\S{36})", stuck)) == set(operator.stack.uuids.values())
+    operator.wait_for(operator.traffic()[-1:])
+    operator.fix_orders()
+    operator.command("shardlane", "redrive", "--function", "billing", "--all")
+    eventually(
+        lambda: operator.run(operator.stack.run_schedules()) or not operator.parked(), HANG_S
+    )
+    operator.assert_complete_and_ordered()
+
+
+def assert_position_is_kept(operator):
+    assert list(operator.stack.uuids.values()) == [operator.values["UUID"]]
+    assert operator.repeated().isdisjoint(operator.oldest)
+
+
+def assert_backlog_is_kept(operator):
+    (mapping,) = operator.stack.assembly.of_type(MAPPING)
+    assert mapping.properties["MaximumRetryAttempts"] == 10_000
+    assert mapping.properties["MaximumRecordAgeInSeconds"] == 604_800
+    assert mapping.properties["FunctionResponseTypes"] == ["ReportBatchItemFailures"]
+    assert mapping.properties["DestinationConfig"]["OnFailure"]["Destination"]
+
+
+def test_the_commands_in_numbered_steps_are_valid():
+    headings = re.findall(r"^#+ (.*)", PAGE.read_text("utf-8"), re.M)
+    found = [block for heading in headings for block in blocks(heading, "sh")]
+    assert len(found) == PAGE.read_text("utf-8").count("```sh")
+    for block in found:
+        check(block)
+
+
+@long
+@pytest.mark.parametrize("origin", ["", ADOPTS], ids=["created", "adopted"])
+def test_leaving_keeps_the_position_and_every_record(operator, origin):
+    stop, plain = blocks("Leave", "python")
+    operator.start_incident(origin)
+
+    operator.deploy(origin, stop, CONSUMER, DASHBOARD)
+    assert_backlog_is_kept(operator)
+    assert operator.parked() == set(PARKED)
+    empty_the_queue_and_the_lot(operator)
+    operator.deploy(plain)
+    operator.wait_for(operator.traffic())
+    operator.deploy(plain, code=POWERTOOLS, release="reverted")
+    parked, _, stuck = operator.follow("Leave")
+
+    assert parked == NOTHING_PARKED
+    assert operator.values["UUID"] in stuck
+    operator.wait_for(operator.traffic(), "reverted")
+    operator.assert_complete_and_ordered()
+    assert_position_is_kept(operator)
+    assert_backlog_is_kept(operator)
+
+
+@long
+def test_overtaken_records_are_skipped_and_replayed_after_an_early_revert(operator):
+    operator.start_incident()
+    operator.deploy(CONSUMER, code=POWERTOOLS, release="reverted")
+    operator.wait_for([None, *operator.traffic()], "reverted")
+    assert set(operator.failing).isdisjoint(operator.written())
+
+    operator.deploy("paused = True", CONSUMER, code=POWERTOOLS, release="reverted")
+    placeholders = operator.written().count(None)
+    operator.follow("If the code is already reverted")
+    lines = Path("overtaken.jsonl").read_text().splitlines()
+    assert {json.loads(json.loads(each)["data"])["id"] for each in lines} > set(operator.failing)
+    assert operator.parked() == set()
+    operator.deploy(CONSUMER, release="restored")
+    replay(operator, "restored")
+
+    assert operator.written().count(None) == placeholders
+
+
+@long
+def test_a_shared_lot_on_the_existing_table_keeps_the_parked_keys(operator):
+    operator.start_incident()
+    empty_the_queue(operator)
+
+    operator.deploy(*blocks("Keep the table", "python"), CONSUMER, DASHBOARD)
+
+    check_the_move(operator)
+    assert_position_is_kept(operator)
+
+
+@long
+def test_switching_to_another_table_leaves_no_record_in_the_old_one(operator):
+    stop, new_lot = blocks("Leave", "python")[0], 'part = ParkingLot(stack, "Lot").part("billing")'
+    operator.start_incident()
+
+    operator.deploy(stop, CONSUMER, DASHBOARD)
+    empty_the_queue_and_the_lot(operator)
+    operator.deploy(stop, new_lot, CONSUMER, DASHBOARD)
+    operator.deploy(new_lot, CONSUMER, DASHBOARD)
+
+    assert operator.follow("Switch to another table") == [NOTHING_PARKED]
+    variables = operator.stack.functions["billing"].config.environment
+    assert variables["PARKING_TABLE"] != operator.values["TABLE"]
+    operator.assert_complete_and_ordered()
+    assert_position_is_kept(operator)
+
+
+@long
+def test_a_renamed_construct_keeps_the_position_and_the_parked_keys(operator):
+    (part,), (renamed,) = (
+        blocks("Keep the table", "python"),
+        blocks("Rename the construct", "python"),
+    )
+    same_prefix = renamed.replace(', name_prefix="shop-v2-"', "")
+    operator.start_incident()
+
+    empty_the_queue(operator)
+    with pytest.raises(AlreadyExistsError, match="Alarms"):
+        operator.deploy(part, same_prefix, DASHBOARD)
+    operator.deploy(part, renamed, DASHBOARD)
+    operator.deploy(part, same_prefix, DASHBOARD)
+
+    check_the_move(operator)
+    assert_position_is_kept(operator)
+
+
+@long
+def test_a_renamed_stack_repeats_only_the_records_since_the_start_time(operator):
+    operator.start_incident()
+
+    empty_the_queue(operator)
+    start = start_time(operator)
+    operator.run(operator.stack.destroy())
+    operator.traffic()
+    part = blocks("Keep the table", "python")[0]
+    operator.deploy(part, start, CONSUMER, DASHBOARD, stack_name="store")
+
+    check_the_move(operator)
+    assert operator.repeated().issuperset(operator.recent)
+    assert operator.repeated().isdisjoint(operator.oldest)
+
+
+def replay(operator, release):
+    """Steps 2 to 7. The release must write each record since the start time, in order."""
+    start = start_time(operator)
+    operator.deploy("paused = True", CONSUMER, DASHBOARD, release=release)
+    empty_the_queue_and_the_lot(operator)
+    with pytest.raises(AlreadyExistsError, match="Mapping"):
+        operator.deploy(start, CONSUMER, DASHBOARD, release=release)
+    _, mappings = operator.follow("Replay")
+    assert json.loads(mappings)["EventSourceMappings"] == []
+    before = len(operator.written())
+    operator.deploy(start, CONSUMER, DASHBOARD, release=release)
+    operator.wait_for(operator.traffic())
+    stuck, dimensions = operator.follow("Replay", block=1)
+
+    (uuid,) = operator.stack.uuids.values()
+    assert uuid != operator.values["UUID"]
+    assert uuid in stuck
+    assert json.loads(dimensions) == [[{"Name": "EventSourceMappingUUID", "Value": uuid}]]
+    operator.wait_for(operator.traffic())
+    expected = {each: key for each, key in operator.sent.items() if each >= operator.recent[0]}
+    replayed = operator.written()[before:]
+    assert set(replayed) == set(expected)
+    assert_complete_and_ordered(expected, replayed)
+    assert operator.written(release)[-len(replayed) :] == replayed
+
+
+@long
+def test_a_replay_rewrites_each_record_since_the_start_time_in_order(operator):
+    operator.start_incident(release="wrong")
+
+    operator.deploy(CONSUMER, DASHBOARD, release="corrected")
+    replay(operator, "corrected")
+
+    operator.assert_complete_and_ordered()
+    assert set(operator.recent) <= set(operator.written("wrong"))
