@@ -17,6 +17,8 @@ from botocore.config import Config
 from shardlane.errors import ParkingError, ShardlaneError
 from shardlane.parking.dynamodb.table import MAX_CONNECTIONS
 from shardlane.record import OURS, RawRecord
+from shardlane.support.aws_errors import clarify, code_and_message
+from shardlane.support.sessions import new_session
 from shardlane_cli.common.text import option_words
 
 T = TypeVar("T")
@@ -53,7 +55,9 @@ class Clients:
     def __init__(self, given: argparse.Namespace) -> None:
         # boto3 alone looks at AWS_DEFAULT_REGION only; the other SDKs and the AWS CLI at both.
         self.region = given.region or os.environ.get("AWS_REGION")
-        self._session = boto3.Session(region_name=self.region, profile_name=given.profile)
+        core = new_session(given.profile)
+        self.session = boto3.Session(botocore_session=core, region_name=self.region)
+        """All clients of a command share it, so that a role is assumed only once."""
         self._endpoint_url = given.endpoint_url
         self._made: dict[tuple[str, float | None], Any] = {}
 
@@ -67,7 +71,7 @@ class Clients:
                 if answer_within_s is None
                 else Config(read_timeout=answer_within_s, retries={"total_max_attempts": 1})
             ).merge(Config(max_pool_connections=MAX_CONNECTIONS))
-            self._made[at] = self._session.client(
+            self._made[at] = self.session.client(
                 service, endpoint_url=self._endpoint_url, config=config
             )
         return self._made[at]
@@ -113,10 +117,8 @@ def read_optional(problems: list[str], what: str, default: T, read: Callable[[],
 def explanation(error: Exception) -> str:
     """One line, without request ids and never with a credential."""
     if isinstance(error, aws.ClientError):
-        code, message = code_of(error), error.response.get("Error", {}).get("Message")
-        # What is said of a wrong signature repeats the request, and a session token with it.
-        said = None if "Signature" in code else message
-        text = ": ".join(filter(None, (error.operation_name, code, said)))
+        clarify(error)
+        text = ": ".join(filter(None, (error.operation_name, *code_and_message(error))))
     else:
         text = _HINTS.get(type(error), str(error)) + _origin(error)
     return " ".join(text.split())

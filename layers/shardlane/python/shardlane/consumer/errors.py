@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 
 from shardlane.errors import ShardlaneError
+from shardlane.support.aws_errors import is_denial
 
 
 class ConsumerError(ShardlaneError):
@@ -71,10 +72,6 @@ _MEANINGS = {
     "InvalidArgumentException": Refusal.INVALID,
     "ResourceInUseException": Refusal.IN_USE,
     "ResourceNotFoundException": Refusal.NOT_FOUND,
-    "AccessDeniedException": Refusal.DENIED,
-    "UnrecognizedClientException": Refusal.DENIED,
-    "MissingAuthenticationTokenException": Refusal.DENIED,
-    "IncompleteSignatureException": Refusal.DENIED,
     "ValidationException": Refusal.DENIED,
     "KMSAccessDeniedException": Refusal.DENIED,
     "KMSDisabledException": Refusal.DENIED,
@@ -87,7 +84,6 @@ the Kinesis Data Streams API Reference."""
 
 
 def meaning_of(error: KinesisRefused) -> Refusal:
-    # Clock skew and a paused process cause this code too; only a wrong secret key is permanent.
-    if error.code == "InvalidSignatureException" and "does not match" in str(error):
+    if is_denial(error.code, str(error)):
         return Refusal.DENIED
     return _MEANINGS.get(error.code, Refusal.PASSING)

@@ -8,7 +8,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from shardlane.errors import SettingsError
+from shardlane.support.sessions import new_session
 from shardlane.support.validation import invalid
+
+_TIMEOUTS = ("connect_timeout", "read_timeout")
 
 _creating = threading.RLock()
 """A session is not thread-safe, and the application may pass the same one to several objects.
@@ -33,10 +36,8 @@ class ClientFactory:
         self._profile = self._options.pop("profile", None)
         self._config = self._options.pop("config", None)
         session = self._options.pop("session", None)
-        self._create = getattr(session, "client", None) or getattr(session, "create_client", None)
-        self.returns_datetimes = session is not None
-        """The application's session is not changed. Otherwise, times are epoch seconds."""
-        if session is not None and self._create is None:
+        self._session: Any = session
+        if session is not None and _creator(session) is None:
             raise invalid("session", "a boto3 or botocore Session", session)
         if session is not None and self._profile is not None:
             raise SettingsError("pass either session= or profile=, and not both")
@@ -51,21 +52,52 @@ class ClientFactory:
 
         from shardlane.support.truncation import reject_truncated
 
-        config = Config(**defaults or {}).merge(self._config or Config()).merge(Config(**required))
         with _creating:
-            if self._create is None:
-                self._create = _new_session(self._profile).create_client
-            client = self._create(service, config=config, **self._options)
+            if self._session is None:
+                self._session = new_session(self._profile, self._config)
+            config = Config(**_with_session_timeouts(defaults or {}, self._session))
+            config = config.merge(self._config or Config()).merge(Config(**required))
+            client = _creator(self._session)(service, config=config, **self._options)
         reject_truncated(client)
         return client
 
 
-def _new_session(profile: str | None) -> Any:
-    from botocore.parsers import ResponseParserFactory
-    from botocore.session import Session
+def parse_times_as_numbers(client: Any) -> bool:
+    """Make one client return epoch seconds, which is faster than creating datetimes.
 
-    session = Session(profile=profile)
-    factory = ResponseParserFactory()
-    factory.set_parser_defaults(timestamp_parser=float)
-    session.register_component("response_parser_factory", factory)
-    return session
+    Its session must not change, because that also creates the STS client of an assumed role.
+    Returns False if this version of botocore lacks the private attribute that this needs.
+    """
+    from botocore.parsers import ResponseParserFactory
+
+    endpoint: Any = getattr(client, "_endpoint", None)
+    if not hasattr(endpoint, "_response_parser_factory"):
+        return False
+    endpoint._response_parser_factory = factory = ResponseParserFactory()
+    factory.set_parser_defaults(timestamp_parser=_epoch_s)
+    return True
+
+
+def _epoch_s(value: float | str) -> float:
+    try:
+        return float(value)
+    except ValueError:
+        from botocore.utils import parse_timestamp
+
+        return float(parse_timestamp(value).timestamp())
+
+
+def _creator(session: Any) -> Any:
+    return getattr(session, "client", None) or getattr(session, "create_client", None)
+
+
+def _with_session_timeouts(defaults: Mapping[str, Any], session: Any) -> dict[str, Any]:
+    """botocore would let ``defaults`` override the timeouts in the session's default config."""
+    from botocore.config import Config
+
+    core = getattr(session, "_session", session)  # A boto3 session wraps one of botocore.
+    configured = getattr(core, "get_default_client_config", lambda: None)()
+    if not isinstance(configured, Config):
+        return dict(defaults)
+    merged = Config(**defaults).merge(configured)
+    return {**defaults, **{name: getattr(merged, name) for name in _TIMEOUTS if name in defaults}}

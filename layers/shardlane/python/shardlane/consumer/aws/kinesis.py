@@ -16,12 +16,14 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from weakref import WeakSet
 
 from shardlane.clock import SystemClock
-from shardlane.consumer.aws.clients import ClientFactory
+from shardlane.consumer.aws.clients import ClientFactory, parse_times_as_numbers
 from shardlane.consumer.aws.frames import EVENT, FrameReader
 from shardlane.consumer.aws.responses import Decode, page_decoder
 from shardlane.consumer.aws.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
 from shardlane.consumer.threads import DaemonPool
+from shardlane.support.aws_errors import clarify, is_credential_outage
+from shardlane.support.sessions import CONNECT_TIMEOUT_S
 
 
 class EventSource(Protocol):
@@ -104,6 +106,7 @@ class Boto3Kinesis:
         self._pool = DaemonPool("shardlane-kinesis", MAX_CALLS)
         self._lock = threading.Lock()
         self._client: Any = None
+        self._returns_datetimes = True
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
@@ -146,7 +149,7 @@ class Boto3Kinesis:
         client = self._made()
         call = self._read if operation == "GetRecords" else by_boto3(client)
         response = call(operation, request)
-        if self._factory.returns_datetimes:
+        if self._returns_datetimes:
             _convert_times(response)
         return response
 
@@ -156,7 +159,10 @@ class Boto3Kinesis:
                 try:
                     client = make_client(self._factory)
                 except Exception as error:  # a missing region, a profile that is not there
+                    if is_credential_outage(error):
+                        raise
                     raise ConsumerError(f"cannot create a Kinesis client: {error}") from error
+                self._returns_datetimes = not parse_times_as_numbers(client)
                 self._read = call_of(client, self._decode) if self._decode else by_boto3(client)
                 self._client = client
             return self._client
@@ -198,7 +204,7 @@ def _has_datetime(item: Any) -> bool:
 def make_client(factory: ClientFactory) -> Any:
     client = factory.create(
         "kinesis",
-        {"connect_timeout": 5, "max_pool_connections": 256, "tcp_keepalive": True},
+        {"connect_timeout": CONNECT_TIMEOUT_S, "max_pool_connections": 256, "tcp_keepalive": True},
         read_timeout=TIMEOUT_S,
         retries={"total_max_attempts": 1},
     )
@@ -311,6 +317,7 @@ def raise_translated(error: Exception, operation: str) -> NoReturn:
     from botocore.parsers import ResponseParserError
 
     if isinstance(error, ClientError):
+        clarify(error)
         told = error.response.get("Error", {})
         code, message = told.get("Code", "Unknown"), told.get("Message", "")
         raise KinesisRefused(code, message, operation) from error

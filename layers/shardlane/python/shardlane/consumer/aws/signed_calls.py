@@ -10,9 +10,12 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from shardlane.support.aws_errors import code_and_message
+
 _log = logging.getLogger("shardlane.consumer.signed_calls")
 
 _INTERFACE_ERRORS = (AttributeError, TypeError, LookupError, ImportError)
+_EXPIRED_CODES = ("ExpiredToken", "ExpiredTokenException")
 
 
 class SignedCalls:
@@ -55,7 +58,14 @@ class SignedCalls:
         answer = self._answer_of_stand_in(operation, prepared) or self._send(prepared)
         body = _whole(answer.raw)
         if answer.status_code != 200:
-            raise self._refusal(operation, answer, body)
+            refusal = self._refusal(operation, answer, body)
+            if (
+                isinstance(refusal, ValueError)
+                or code_and_message(refusal)[0] not in _EXPIRED_CODES
+            ):
+                raise refusal
+            # The request had no effect. botocore replaces credentials that it sees rejected.
+            return by_boto3(self._client)(operation, request)
         told = self._read(body)
         if not isinstance(told, dict):
             raise ValueError(f"invalid {operation} response: {body[:80]!r}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BytesIO
@@ -19,12 +20,16 @@ from shardlane.errors import ParkingError, StoreUnavailable, is_transient
 from shardlane.formats.dynamodb import Item, typed
 from shardlane.parking.retries import abandonment, raise_if_abandoned
 from shardlane.parking.transactions import TransactionCancelled
+from shardlane.support.aws_errors import add_advice, clarify, code_and_message, is_denial
 from shardlane.support.certificates import reuse_root_certificates
 from shardlane.support.truncation import reject_truncated
 
 MAX_CONNECTIONS = 300
 """Each of a processor's 256 workers can make a request. Connections are opened on demand."""
 _EXPIRED_CODES = ("ExpiredToken", "RequestExpired", "RequestTimeTooSkewed")
+_IDENTITY_PROVIDER_CODES = ("IDPCommunicationError", "InvalidIdentityToken")
+"""STS returns these while it cannot reach the provider of a web identity."""
+_WRONG_KEY = re.compile("schema|key condition|missing the key|mismatch for key", re.IGNORECASE)
 _TRANSIENT_ERRORS = (
     exceptions.ConnectionError,
     exceptions.HTTPClientError,
@@ -46,6 +51,9 @@ def parking_errors(where: str, table: str = "") -> Iterator[None]:
         yield
     except ClientError as error:
         may_pass = is_transient(error.response) or _is_expired(error)
+        clarify(error)
+        if table and _is_wrong_key(error):
+            add_advice(error, "Use a table with the string partition key pk and sort key sk")
         message = f"{where}: {error}{_other_table_hint(error, table)}"
         raise (StoreUnavailable if may_pass else ParkingError)(message) from error
     except _TRANSIENT_ERRORS as error:
@@ -73,10 +81,17 @@ def _other_table_hint(error: ClientError, table: str) -> str:
 
 def _is_expired(error: ClientError) -> bool:
     """Return whether new credentials or a new signature may be accepted."""
-    code = error.response.get("Error", {}).get("Code") or ""
+    code, message = code_and_message(error)
     if code == "InvalidSignatureException":
-        return "does not match" not in str(error)  # Only a wrong secret key is permanent.
-    return code.startswith(_EXPIRED_CODES)
+        return not is_denial(code, message)
+    if code == "SignatureDoesNotMatch":  # This is also how STS reports a skewed clock.
+        return message.startswith(("Signature expired", "Signature not yet current"))
+    return code.startswith(_EXPIRED_CODES) or code in _IDENTITY_PROVIDER_CODES
+
+
+def _is_wrong_key(error: ClientError) -> bool:
+    code, message = code_and_message(error)
+    return code == "ValidationException" and _WRONG_KEY.search(message) is not None
 
 
 def _false_conditions(error: ClientError, where: str) -> list[bool]:

@@ -1,0 +1,91 @@
+"""Tells refusals of AWS from failures that can end, and makes their messages safe to show."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+_DENIED_CODES = (
+    "AccessDenied",
+    "AccessDeniedException",
+    "IncompleteSignatureException",
+    "InvalidClientTokenId",
+    "MissingAuthenticationTokenException",
+    "UnrecognizedClientException",
+)
+"""Source: "Common Errors" in the API references of Kinesis, DynamoDB and STS."""
+_SIGNATURE_CODES = ("InvalidSignatureException", "SignatureDoesNotMatch")
+"""A skewed clock and a paused process cause these too. Only a wrong secret key is permanent."""
+_INVALID_CODES = ("ResourceNotFoundException", "ValidationException")
+_SKEW_CODES = ("RequestExpired", "RequestTimeTooSkewed")
+_SKEW_MESSAGES = ("Signature expired", "Signature not yet current")
+_TOKEN_HEADER = "x-amz-security-token"
+
+
+def is_denial(code: str, message: str) -> bool:
+    """Return whether a service rejected the caller's permissions, access key or secret key."""
+    return "does not match" in message if code in _SIGNATURE_CODES else code in _DENIED_CODES
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether a DynamoDB request failed in a way that no retry can change."""
+    from botocore import exceptions
+
+    if isinstance(error, exceptions.ClientError):
+        code, message = code_and_message(error)
+        return is_denial(code, message) or code in _INVALID_CODES
+    return isinstance(error, exceptions.NoCredentialsError | exceptions.ParamValidationError)
+
+
+def is_credential_outage(error: Exception) -> bool:
+    """Return whether creating a client failed because the container's agent is unavailable.
+
+    botocore fetches container credentials at once, and reports the status only in its message.
+    """
+    from botocore.exceptions import CredentialRetrievalError
+
+    return (
+        isinstance(error, CredentialRetrievalError)
+        and error.kwargs.get("provider") == "container-role"
+        and re.search(r"Received (error when|non 200 response \(?(5|429))", str(error)) is not None
+    )
+
+
+def is_from_sts(error: Any) -> bool:
+    """Return whether a ``ClientError`` arose while botocore assumed a role for the request."""
+    return str(error.operation_name).startswith("AssumeRole")
+
+
+def code_and_message(error: Any) -> tuple[str, str]:
+    details = error.response.get("Error", {})
+    return str(details.get("Code") or ""), str(details.get("Message") or "")
+
+
+def clarify(error: Any) -> None:
+    """Remove the session token from a ``ClientError``, and add the fix if one is known.
+
+    The error itself is changed, because tracebacks print it as the cause of other errors.
+    """
+    code, message = code_and_message(error)
+    if _TOKEN_HEADER in message.lower():  # After its first line, it quotes the signed request.
+        first_line = message.splitlines()[0]
+        _set_message(error, "" if _TOKEN_HEADER in first_line.lower() else first_line)
+    if code in _SKEW_CODES or message.startswith(_SKEW_MESSAGES):
+        add_advice(error, "Synchronize this machine's clock, for example with NTP")
+    elif is_from_sts(error) and code == "AccessDenied":
+        action = f"sts:{error.operation_name}"
+        add_advice(error, f"Check that the role exists and that its trust policy allows {action}")
+
+
+def add_advice(error: Any, advice: str) -> None:
+    """Append a sentence to the message of a ``ClientError``, unless it is already there."""
+    _, message = code_and_message(error)
+    if advice not in message:
+        _set_message(error, f"{message.rstrip('. ')}. {advice}" if message else advice)
+
+
+def _set_message(error: Any, message: str) -> None:
+    from botocore.exceptions import ClientError
+
+    error.response["Error"]["Message"] = message
+    error.args = ClientError(error.response, error.operation_name).args

@@ -1,0 +1,23 @@
+"""Creates the botocore sessions of the worker and the commands."""
+
+from __future__ import annotations
+
+from typing import Any
+
+CONNECT_TIMEOUT_S = 5
+"""With botocore's 60 seconds and its retries, a missing route would go unreported for minutes."""
+
+
+def new_session(profile: str | None, config: Any = None) -> Any:
+    """Return a botocore session whose STS and SSO clients notice a missing route within seconds.
+
+    A connect timeout in ``config`` takes precedence, and so does that of a ``defaults_mode``.
+    """
+    from botocore.config import Config
+    from botocore.session import Session
+
+    session = Session(profile=profile)
+    if session.get_config_variable("defaults_mode").lower() == "legacy":
+        chosen = Config(connect_timeout=CONNECT_TIMEOUT_S).merge(config or Config())
+        session.set_default_client_config(Config(connect_timeout=chosen.connect_timeout))
+    return session
