@@ -27,6 +27,7 @@ from shardlane.consumer.handlers.failures import Failures
 from shardlane.consumer.handlers.pools import TaskWorkers, ThreadWorkers, WorkerPool
 from shardlane.consumer.leases import HeldLease, LeaseStore, LeaseTable
 from shardlane.consumer.leases.access import LeaseAccess
+from shardlane.consumer.leases.dynamodb import DynamoDBLeaseTable
 from shardlane.consumer.parking.client import LotClient
 from shardlane.consumer.parking.crashes import CrashDetector
 from shardlane.consumer.parking.parts import ParkingParts
@@ -39,7 +40,7 @@ from shardlane.consumer.shards.coordinator import LeaseCoordinator
 from shardlane.consumer.shards.first_start import FirstStart
 from shardlane.consumer.shards.reader import Service
 from shardlane.consumer.shards.shard_consumer import ShardConsumer
-from shardlane.consumer.shards.shard_sync import ShardSync
+from shardlane.consumer.shards.shard_sync import ShardSync, StreamRecreated
 from shardlane.consumer.shards.source import Source
 from shardlane.consumer.stats import Counters, RunResult, Stats, StatsSink
 from shardlane.consumer.supervision.cut_off import CutOffTimer
@@ -56,7 +57,7 @@ from shardlane.support.tracebacks import TracebackLimiter
 _log = logging.getLogger("shardlane.consumer.subscription")
 
 _STALLED_S = 10.0
-"""After this long without a response from the lease table, the wait counts as lag."""
+"""After this long in which no lease can be created or taken, the wait counts as lag."""
 _KEY_RETRY_S = 1.0
 _GRACE_S = 1.0
 """How long a cancelled run waits for its handlers to end."""
@@ -134,14 +135,18 @@ class Run:
         preparing = asyncio.create_task(self._prepare())
         stopping = asyncio.create_task(stop.wait())
         reporting = asyncio.create_task(self._report())
+        has_failed = False
         try:
             await _first_of(preparing, stopping)
             if preparing.done() and not stop.is_set():
                 self._coordinator = preparing.result()
                 await self._consume(self._coordinator, stopping)
             return self._result()
+        except Exception as error:
+            has_failed = not isinstance(error, StreamRecreated)
+            raise
         finally:
-            self._report_once()
+            self._report_once(has_failed=has_failed)
             if self.parking is not None:
                 self.parking.close()
             await _cancelled(preparing, stopping, reporting)
@@ -304,7 +309,7 @@ class Run:
 
     def _first_start(self, table: LeaseTable) -> FirstStart:
         settings, now_ms = self._settings, self._kinesis.service_ms()
-        return FirstStart(
+        start = FirstStart(
             position=settings.start,
             is_explicit=settings.start is not DEFAULT_START,
             began_ms=int(now_ms - (self._clock_s() - self._began_s) * 1000),
@@ -312,6 +317,9 @@ class Run:
             is_shared=settings.leases.is_shared,
             service_ms=self._kinesis.service_ms,
         )
+        if isinstance(table, DynamoDBLeaseTable) and table.is_new:
+            start.report_new_table(table.name)
+        return start
 
     async def _consume(self, coordinator: LeaseCoordinator, stopping: asyncio.Task[Any]) -> None:
         self._workers.start()
@@ -420,7 +428,7 @@ class Run:
         now_s, wall_ms = self._clock_s(), self._environment.wall_ms()
         patience_s, coordinator = self._settings.source.patience_s, self._coordinator
         shards = () if coordinator is None else tuple(coordinator.shards.values())
-        stalled_s = now_s - (self._began_s if coordinator is None else coordinator.worked_s)
+        stalled_s = now_s - (self._began_s if coordinator is None else coordinator.stalled_since_s)
         usage = self.channel.usage()
         return Stats(
             counters=self._counted(),
@@ -451,11 +459,12 @@ class Run:
             self.failures.log.forget_settled()
             self._report_once()
 
-    def _report_once(self) -> None:
+    def _report_once(self, *, has_failed: bool = False) -> None:
         if self._settings.report_to is None:
             return
         try:
-            self._settings.report_to.take(self.stats(), self._environment.wall_ms())
+            stats = replace(self.stats(), has_failed=has_failed)
+            self._settings.report_to.take(stats, self._environment.wall_ms())
         except Exception as error:  # A failing sink must not stop the consumer.
             _log.warning("Cannot report the statistics: %r", error)
 

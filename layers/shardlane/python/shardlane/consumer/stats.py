@@ -137,9 +137,11 @@ class Stats:
     held: tuple[Held, ...]
     """Failing records that block their keys, oldest first."""
     stalled_ms: float = 0.0
-    """How long the lease table has been unavailable, which prevents taking shards."""
+    """How long the worker has been unable to list the shards, or to create or take leases."""
     parking: ParkingStats | None = None
     """None without a parking lot, and before the first scheduled redrive."""
+    has_failed: bool = False
+    """Whether this is the last report of a run that ends with an error."""
 
     @property
     def lag_ms(self) -> float:
@@ -279,6 +281,11 @@ def _gauges(stats: Stats) -> dict[str, float]:
         "KeysHeldUp": len(stats.held),
         "StalledShards": sum(each.stall_reason is not None for each in shards),
     }
+    if stats.has_failed:
+        # A worker that keeps exiting must not look healthy. The alarm `silent` counts the values of
+        # OwnedShards, and `stalled` covers runs that last long enough to publish one.
+        del gauges["OwnedShards"]
+        gauges["StalledShards"] = max(gauges["StalledShards"], 1)
     if stats.parking is not None:
         gauges["ParkedKeys"] = stats.parking.parked_keys
         gauges["RestingKeys"] = stats.parking.resting_keys

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from random import SystemRandom
 from typing import Any
 
+from shardlane.backoff import Backoff
 from shardlane.consumer.aws.clients import ClientFactory
 from shardlane.consumer.aws.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.errors import LeaseTableError
@@ -21,11 +25,27 @@ from shardlane.consumer.leases.model import (
     Unknown,
     is_switch,
 )
-from shardlane.consumer.leases.table_setup import usable_table, warn_of_low_capacity
+from shardlane.consumer.leases.table_setup import (
+    is_permanent,
+    usable_table,
+    warn_of_low_capacity,
+)
+from shardlane.consumer.supervision.slow_requests import warning_if_slow
 from shardlane.consumer.threads import DaemonPool
 from shardlane.formats.dynamodb import Item, plain, typed
 from shardlane.parking.stores import OwnerCheck
+from shardlane.support.aws_errors import (
+    add_advice,
+    clarify,
+    code_and_message,
+    is_credential_outage,
+    is_denial,
+    is_from_sts,
+)
+from shardlane.support.sessions import CONNECT_TIMEOUT_S
 from shardlane.support.validation import invalid
+
+_log = logging.getLogger("shardlane.consumer.leases.dynamodb")
 
 Request = dict[str, Any]
 
@@ -107,7 +127,7 @@ class LeaseItems:
 
 # --- the table ----------------------------------------------------------------------------------
 
-_STARTUP_ATTEMPTS = 5
+_STARTUP_BACKOFF = Backoff(first_ms=500.0, factor=2.0, most_ms=10_000.0)
 _THREADS = 128
 """The limit on concurrent requests. It is high so that a slow table delays no renewal."""
 _NO_ANSWER = Unknown("the response is not a valid DynamoDB response")
@@ -153,6 +173,9 @@ class DynamoDBLeaseStore:
         self._factory = ClientFactory(options)
         self._pool = DaemonPool("shardlane-leases", _THREADS)
         self._clients: list[Any] = []
+        self._connections: dict[float, tuple[Any, Call]] = {}
+        """The results of ``_connect`` by timeout, which the retries of one ``open`` share."""
+        self._was_missing = False
 
     @property
     def is_shared(self) -> bool:
@@ -161,55 +184,80 @@ class DynamoDBLeaseStore:
     async def open(
         self, stream: StreamIdentity, answer_s: float = LeaseTimings().answer_s
     ) -> DynamoDBLeaseTable:
-        call = await self._pool.run(self._prepared, stream, answer_s)
-        items = LeaseItems(stream, self._multi_stream)
-        return DynamoDBLeaseTable(call, self._pool, self._table, items)
+        """Check the table, and create it if necessary. Retries for as long as an outage lasts."""
+        self._was_missing, self._connections, failures = False, {}, 0
+        while True:
+            with warning_if_slow("DynamoDB", f"checking the lease table {self._table}"):
+                call = await self._pool.run(self._prepared, stream, answer_s)
+            if not isinstance(call, Unknown):
+                items = LeaseItems(stream, self._multi_stream)
+                return DynamoDBLeaseTable(call, self._pool, self._table, items, self._was_missing)
+            _log.warning("cannot open the lease table %s, retrying: %s", self._table, call.reason)
+            failures += 1
+            await asyncio.sleep(_STARTUP_BACKOFF.wait_ms(failures, SystemRandom().random()) / 1000)
 
     async def close(self) -> None:
         self._pool.close()
         for client in self._clients:
             client.close()
         self._clients.clear()
+        self._connections.clear()
 
     # --- on a thread ------------------------------------------------------------------------
 
-    def _prepared(self, stream: StreamIdentity, answer_s: float) -> Call:
-        """Check the table, and return the function that sends lease requests."""
+    def _prepared(self, stream: StreamIdentity, answer_s: float) -> Call | Unknown:
+        """Check the table. Return the function that sends lease requests, or why to retry."""
         from botocore.exceptions import BotoCoreError, ClientError
 
         try:
-            retrying = self._factory.create("dynamodb")
-            # The lease protocol retries by itself, because it must know of every attempt.
-            client = self._factory.create(
-                "dynamodb",
-                {"max_pool_connections": _THREADS},
-                connect_timeout=answer_s,
-                read_timeout=answer_s,
-                retries={"total_max_attempts": 1},
-            )
-            self._clients += [retrying, client]
-            self._check_table(retrying, stream)
-        except (ClientError, BotoCoreError, OSError) as error:  # OSError: no CA bundle
-            raise LeaseTableError(f"the lease table {self._table} cannot be used: {error}") from (
-                error
-            )
-        return call_of(client) if self._direct else by_boto3(client)
+            checking, call = self._connections.get(answer_s) or self._connect(answer_s)
+        except (ClientError, BotoCoreError, OSError) as error:
+            if is_credential_outage(error):
+                return Unknown(_reason(error))
+            raise self._unusable(error) from error
+        self._connections[answer_s] = checking, call
+        return self._check_table(checking, stream) or call
 
-    def _check_table(self, client: Any, stream: StreamIdentity) -> None:
-        from shardlane.support.truncation import TruncatedResponse
+    def _connect(self, answer_s: float) -> tuple[Any, Call]:
+        """Return a client that checks the table, and the function that sends lease requests."""
+        timeouts = {"connect_timeout": CONNECT_TIMEOUT_S, "read_timeout": 10}
+        checking = self._factory.create("dynamodb", {**timeouts, "retries": {"max_attempts": 1}})
+        # The lease protocol retries by itself, because it must know of every attempt.
+        client = self._factory.create(
+            "dynamodb",
+            {"max_pool_connections": _THREADS},
+            connect_timeout=answer_s,
+            read_timeout=answer_s,
+            retries={"total_max_attempts": 1},
+        )
+        self._clients += [checking, client]
+        return checking, call_of(client) if self._direct else by_boto3(client)
 
-        scan = client.get_paginator("scan")
-        for attempt in range(1, _STARTUP_ATTEMPTS + 1):
-            try:
-                table = usable_table(client, self._table, create=self._create)
-                pages = scan.paginate(TableName=self._table, ConsistentRead=True)
-                leases = [item for page in pages for item in page["Items"] if _is_lease(item)]
-                break
-            except TruncatedResponse:  # botocore retries all other transient errors.
-                if attempt == _STARTUP_ATTEMPTS:
-                    raise
+    def _check_table(self, client: Any, stream: StreamIdentity) -> Unknown | None:
+        """Return why the check must be repeated, or None if the table is usable."""
+        try:
+            table = usable_table(
+                client, self._table, create=self._create, on_missing=self._note_missing
+            )
+            scan = client.get_paginator("scan")
+            pages = scan.paginate(TableName=self._table, ConsistentRead=True)
+            items = [item for page in pages for item in page["Items"]]
+        except Exception as error:
+            if not (_is_request_failure(error) or isinstance(error, KeyError)):
+                raise
+            if is_permanent(error, client.meta.endpoint_url):
+                raise self._unusable(error) from error
+            return Unknown(_reason(error))
+        leases = [item for item in items if _is_lease(item)]
         self._check_rows(leases, stream)
         warn_of_low_capacity(self._table, table, len(leases))
+        return None
+
+    def _note_missing(self) -> None:
+        self._was_missing = True
+
+    def _unusable(self, error: Exception) -> LeaseTableError:
+        return LeaseTableError(f"the lease table {self._table} cannot be used: {_reason(error)}")
 
     def _check_rows(self, leases: Sequence[Item], stream: StreamIdentity) -> None:
         for item in leases:
@@ -233,6 +281,30 @@ def _is_lease(item: Item) -> bool:
     return bool(item.get("entityType", {"S": LEASE_ENTITY})["S"] == LEASE_ENTITY)
 
 
+def _is_request_failure(error: Exception) -> bool:
+    from botocore.exceptions import BotoCoreError, ClientError
+    from botocore.parsers import ResponseParserError
+
+    # botocore raises AttributeError for a JSON response that is not an object.
+    kinds = (ClientError, BotoCoreError, ResponseParserError, OSError, ValueError, AttributeError)
+    return isinstance(error, kinds) or is_refresh_failure(error)
+
+
+def _reason(error: Exception) -> str:
+    """Describe a failed request, with the fix if one is known."""
+    from botocore.exceptions import ClientError
+
+    if not isinstance(error, ClientError):
+        return f"{type(error).__name__}: {error}"
+    clarify(error)
+    code, message = code_and_message(error)
+    if code == "AccessDeniedException" and "kms" not in message.lower():
+        add_advice(
+            error, f"Check that the role allows dynamodb:{error.operation_name} on the table"
+        )
+    return ": ".join((error.operation_name, *code_and_message(error)))
+
+
 _MINE = "(leaseOwner = :me AND attribute_not_exists(checkpointOwner))"
 _MINE_TO_FINISH = "checkpointOwner = :me"
 
@@ -240,10 +312,14 @@ _MINE_TO_FINISH = "checkpointOwner = :me"
 class DynamoDBLeaseTable:
     """Sends each operation of ``LeaseTable`` to DynamoDB once, without retries."""
 
-    def __init__(self, call: Call, pool: DaemonPool, table: str, items: LeaseItems) -> None:
+    def __init__(
+        self, call: Call, pool: DaemonPool, table: str, items: LeaseItems, is_new: bool = False
+    ) -> None:
+        self.name = table
+        self.is_new = is_new
+        """Whether the table did not exist when this run began."""
         self._call = call
         self._pool = pool
-        self._table = table
         self._items = items
 
     async def scan(self) -> list[Lease] | Unknown:
@@ -322,7 +398,7 @@ class DynamoDBLeaseTable:
 
     def owner_check(self, shard_id: str, me: str) -> OwnerCheck | None:
         return {
-            "TableName": self._table,
+            "TableName": self.name,
             "Key": self._items.key(shard_id),
             "ConditionExpression": f"{_MINE} OR {_MINE_TO_FINISH}",
             "ExpressionAttributeValues": typed({":me": me}),
@@ -374,26 +450,25 @@ class DynamoDBLeaseTable:
         return [self._items.lease(item) for item in items if _is_lease(item)]
 
     async def _ask(self, operation: str, request: Request) -> Mapping[str, Any] | Refused | Unknown:
-        from botocore.exceptions import BotoCoreError, ClientError
-        from botocore.parsers import ResponseParserError
+        from botocore.exceptions import ClientError
 
-        # botocore raises AttributeError for a JSON response that is not an object.
-        broken = (BotoCoreError, ResponseParserError, OSError, ValueError, AttributeError)
         try:
-            return await self._pool.run(self._call, operation, request | {"TableName": self._table})
+            return await self._pool.run(self._call, operation, request | {"TableName": self.name})
         except ClientError as error:
-            return self._refused(operation, error.response)
+            return self._refused(operation, error)
         except Exception as error:
-            if not (isinstance(error, broken) or is_refresh_failure(error)):
+            if not _is_request_failure(error):
                 raise
-            return Unknown(f"{type(error).__name__}: {error}")
+            return Unknown(_reason(error))
 
-    def _refused(self, operation: str, response: Mapping[str, Any]) -> Refused | Unknown:
-        told = response["Error"]
-        if told["Code"] == "ConditionalCheckFailedException":
-            item = response.get("Item")
+    def _refused(self, operation: str, error: Any) -> Refused | Unknown:
+        code, message = code_and_message(error)
+        if code == "ConditionalCheckFailedException":
+            item = error.response.get("Item")
             return Refused(self._items.lease(item) if item else None)
-        if operation == "Scan" and told["Code"] == "ResourceNotFoundException":
+        if operation == "Scan" and code == "ResourceNotFoundException":
             # The table existed at startup, so it was deleted and a retry cannot succeed.
-            raise LeaseTableError(f"the lease table {self._table} no longer exists")
-        return Unknown(f"{told['Code']}: {told.get('Message', '')}")
+            raise LeaseTableError(f"the lease table {self.name} no longer exists")
+        # A scan was allowed at startup, and one that is denied later is only retried.
+        is_denied = is_denial(code, message) and (operation != "Scan" or is_from_sts(error))
+        return Unknown(_reason(error), is_denied)

@@ -226,6 +226,8 @@ class Unknown:
     """The outcome is unknown, because of a timeout, a server error or throttling."""
 
     reason: str
+    is_denied: bool = False
+    """Whether access was denied. A lease's holder retries such a write like any other."""
 
 
 Answer = Done | Refused | Unknown

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from shardlane.consumer.errors import LeaseTableError
+from shardlane.support.aws_errors import is_refusal
 
 _log = logging.getLogger("shardlane.consumer.leases.dynamodb")
 
@@ -16,11 +17,14 @@ ACTIVE_WITHIN_S = 120
 _POLL_INTERVAL_S = 1.0
 _USABLE = ("ACTIVE", "UPDATING")
 """A table serves requests while its capacity, billing mode or indexes change."""
+_KEY = "the string partition key leaseKey and no sort key"
 _PARKING_WRITE_UNITS = 140
 """One shard makes up to about 70 parking transactions per second, at 2 units for each check."""
 
 
-def usable_table(client: Any, name: str, *, create: bool) -> Mapping[str, Any]:
+def usable_table(
+    client: Any, name: str, *, create: bool, on_missing: Callable[[], None]
+) -> Mapping[str, Any]:
     """Return the table's description as soon as it serves requests."""
     status = "missing"
     for attempt in range(ACTIVE_WITHIN_S):
@@ -29,16 +33,36 @@ def usable_table(client: Any, name: str, *, create: bool) -> Mapping[str, Any]:
         except client.exceptions.ResourceNotFoundException as error:
             if not create:
                 raise LeaseTableError(
-                    f"the lease table {name} does not exist: create it, or pass create=True"
+                    f"the lease table {name} does not exist: check its name and Region, or create "
+                    f"it with {_KEY}"
                 ) from error
             if attempt == 0:  # DescribeTable may not find a table that was just created.
+                on_missing()
                 _create(client, name)
                 continue
         else:
+            _check_key(name, table)
             if (status := table["TableStatus"]) in _USABLE:
                 return table
         time.sleep(_POLL_INTERVAL_S)
     raise LeaseTableError(f"the lease table {name} is still {status} after {ACTIVE_WITHIN_S} s")
+
+
+def is_permanent(error: Exception, endpoint_url: str) -> bool:
+    """Return whether a failed check of the table ends the run. Any other failure is retried."""
+    from botocore.exceptions import EndpointConnectionError
+
+    if isinstance(error, EndpointConnectionError):
+        is_users = not endpoint_url.startswith(("https://dynamodb.", "https://dynamodb-fips."))
+        is_table = error.kwargs["endpoint_url"].startswith(endpoint_url)
+        return is_users and is_table and _is_connection_refused(error)
+    return is_refusal(error) or isinstance(error, FileNotFoundError)  # A token file or CA bundle
+
+
+def _is_connection_refused(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, ConnectionRefusedError):
+        error = error.__cause__ or error.__context__
+    return error is not None
 
 
 def warn_of_low_capacity(name: str, table: Mapping[str, Any], leases: int) -> None:
@@ -54,6 +78,17 @@ def warn_of_low_capacity(name: str, table: Mapping[str, Any], leases: int) -> No
         )
 
 
+def _check_key(name: str, table: Mapping[str, Any]) -> None:
+    """Only what the description states is checked, because an emulator may omit parts of it."""
+    types = {x["AttributeName"]: x["AttributeType"] for x in table.get("AttributeDefinitions", ())}
+    names = [each["AttributeName"] for each in table.get("KeySchema", ())]
+    keys = [f"{each} ({types.get(each, 'S')})" for each in names]
+    if keys and keys != ["leaseKey (S)"]:
+        raise LeaseTableError(
+            f"the lease table {name} must have {_KEY}, got {' and '.join(keys)}: use another table"
+        )
+
+
 def _create(client: Any, name: str) -> None:
     with contextlib.suppress(client.exceptions.ResourceInUseException):  # Another worker did.
         client.create_table(
@@ -62,4 +97,8 @@ def _create(client: Any, name: str) -> None:
             AttributeDefinitions=[{"AttributeName": "leaseKey", "AttributeType": "S"}],
             BillingMode="PAY_PER_REQUEST",
         )
-        _log.info("created the lease table %s", name)
+        _log.warning(
+            "created the lease table %s. To make a missing table an error, pass create=False or "
+            "--no-create-lease-table",
+            name,
+        )

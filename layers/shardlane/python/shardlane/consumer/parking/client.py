@@ -17,12 +17,13 @@ from shardlane.consumer.leases.access import LeaseAccess
 from shardlane.consumer.parking.group_commit import GroupCommit
 from shardlane.consumer.parking.parked_keys import MAX_LISTED_KEYS, PAGE_KEYS, ParkedKeyCache
 from shardlane.consumer.threads import DaemonPool
-from shardlane.errors import StoreUnavailable
+from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.lookup import listing_units
 from shardlane.parking.lot import OpenLot
 from shardlane.parking.stores import OwnerCheck
 from shardlane.parking.transactions import SharedOwnerCheck
 from shardlane.policy import ParkingLotLike
+from shardlane.support.aws_errors import is_refusal
 
 _log = logging.getLogger("shardlane.consumer.lot_client")
 
@@ -111,7 +112,9 @@ class LotClient:
                 try:
                     await self._list(opened, PAGE_KEYS)
                     self._refreshed_ticket = sent_ticket
-                except StoreUnavailable as error:
+                except ParkingError as error:
+                    if not (isinstance(error, StoreUnavailable) or _may_end(error)):
+                        raise
                     failures += 1
                     _log.warning("Cannot read the parked keys, retrying: %s", error)
                     await asyncio.sleep(_BACKOFF.wait_ms(failures, self.draw()) / 1000)
@@ -153,6 +156,15 @@ class LotClient:
             return check
         write = partial(self.transactions.write, shard_id, check)
         return SharedOwnerCheck(check, lambda *args: wait_in_thread(write(*args), self._loop))
+
+
+def _may_end(error: ParkingError) -> bool:
+    """Only a refusal ends the run. An unknown error code or an expired sign-in does not."""
+    if (cause := error.__cause__) is None:
+        return False
+    from botocore.exceptions import BotoCoreError, ClientError
+
+    return isinstance(cause, BotoCoreError | ClientError) and not is_refusal(cause)
 
 
 def wait_in_thread(call: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:

@@ -24,6 +24,7 @@ from shardlane.consumer.leases import (
     StreamIdentity,
 )
 from shardlane.consumer.shards.lineage import Shard, shard_of
+from shardlane.consumer.supervision.slow_requests import warning_if_slow
 
 _log = logging.getLogger("shardlane.consumer.control_plane")
 
@@ -31,6 +32,7 @@ ACTIVE_WITHIN_S = 300.0
 """A new stream or registered consumer is usually ACTIVE within seconds."""
 _LOOK_AGAIN_S = 1.0
 _QUIET_RETRIES = 3
+_QUIET_S = 10.0
 _BACKOFF = Backoff(first_ms=500.0, factor=2.0, most_ms=10_000.0)
 
 
@@ -47,17 +49,19 @@ class PatientCaller:
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]:
         """Raises ``KinesisRefused`` for what waiting does not cure."""
-        failures = 0
+        clock_s = asyncio.get_running_loop().time
+        failures, quiet_until_s = 0, clock_s() + _QUIET_S
         while True:
             try:
-                return await self.kinesis.call(operation, request)
+                with warning_if_slow("Kinesis", operation):
+                    return await self.kinesis.call(operation, request)
             except KinesisUnreachable as error:
                 _log.warning("%s failed, retrying: %s", operation, error)
             except KinesisRefused as refusal:
                 if meaning_of(refusal) not in (Refusal.THROTTLED, Refusal.PASSING):
                     raise
-                level = logging.WARNING if failures >= _QUIET_RETRIES else logging.INFO
-                _log.log(level, "%s; retrying", refusal)
+                is_quiet = failures < _QUIET_RETRIES and clock_s() < quiet_until_s
+                _log.log(logging.INFO if is_quiet else logging.WARNING, "%s; retrying", refusal)
             failures += 1
             await asyncio.sleep(_BACKOFF.wait_ms(failures, self.random.random()) / 1000)
 

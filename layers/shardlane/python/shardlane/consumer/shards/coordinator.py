@@ -10,6 +10,7 @@ from math import inf
 from random import Random
 
 from shardlane.consumer.channel.progress import ShardProgress
+from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases.access import response_within
 from shardlane.consumer.leases.balancing import Plan, plan
 from shardlane.consumer.leases.held import HeldLease
@@ -67,7 +68,7 @@ class LeaseCoordinator:
         self._loud_s = self.worked_s + _LOUD_AFTER_S
 
     async def run(self) -> None:
-        """Looks at the leases until ``stop``."""
+        """Looks at the leases until ``stop``. Raises ``LeaseTableError`` if it may take none."""
         try:
             while not self._stopping:
                 leases = await self._look()
@@ -83,6 +84,12 @@ class LeaseCoordinator:
         """The time from which some lease might not survive a call that blocks the loop."""
         renewed_s = min((shard.held.renewed_s for shard in self.shards.values()), default=inf)
         return min(renewed_s, self._taking_since_s, self._clock_s()) + self._fresh_s
+
+    @property
+    def stalled_since_s(self) -> float:
+        """The last time at which every shard had a lease and leases could be taken."""
+        pending_s = self.sync.pending_since_s
+        return self.worked_s if pending_s is None else min(self.worked_s, pending_s)
 
     def renew_stale(self) -> None:
         since_s = self._clock_s() - self._fresh_s
@@ -130,6 +137,7 @@ class LeaseCoordinator:
         if self._stopping:
             return 0
         if isinstance(rows, Unknown):
+            self._raise_if_denied([rows])
             self._note(rows)
             return 0
         self.sync.ages.saw(rows, self._clock_s())
@@ -143,9 +151,18 @@ class LeaseCoordinator:
         for row in found.release:
             await self._within(self._table.write(row.shard_id, row.counter, self.me, _GIVEN_UP))
         if found.ask and not self._stopping:
-            await asyncio.gather(*map(self._ask_for, found.ask))
+            answers += await asyncio.gather(*map(self._ask_for, found.ask))
+        self._raise_if_denied([*answers, self.sync.pop_denial()])
         self._note(next((each for each in answers if isinstance(each, Unknown)), None))
         return len(rows)
+
+    def _raise_if_denied(self, answers: Sequence[Answer | None]) -> None:
+        """A worker that holds a lease is still reading, so it retries instead."""
+        if self.shards or self._stopping:
+            return
+        for answer in answers:
+            if isinstance(answer, Unknown) and answer.is_denied:
+                raise LeaseTableError(f"no lease can be created or taken: {answer.reason}")
 
     def _note(self, silence: Unknown | None) -> None:
         """Says loudly what keeps shards from being read."""
@@ -193,9 +210,9 @@ class LeaseCoordinator:
             self._consume(HeldLease(answer.row, self.me, sent_s, self._timings))
         return answer
 
-    async def _ask_for(self, row: Lease) -> None:
+    async def _ask_for(self, row: Lease) -> Answer:
         assert row.owner is not None
-        await self._within(self._table.hand_off(row.shard_id, row.owner, self.me))
+        return await self._within(self._table.hand_off(row.shard_id, row.owner, self.me))
 
     async def _within(self, call: Awaitable[Answer]) -> Answer:
         return await response_within(call, self._timings.answer_s)

@@ -83,6 +83,17 @@ class FirstStart:
             )
         return row
 
+    def report_new_table(self, name: str) -> None:
+        """A mistyped table name looks like a first start, which can skip the backlog."""
+        position = self.position
+        where = {
+            "horizon": "the oldest record (horizon)",
+            "latest": "the end of the stream (latest), and earlier records are skipped",
+            "timestamp": f"timestamp {position.at_ms}, and earlier records are skipped",
+            "sequence": f"sequence number {position.sequence_number} of {position.shard_id}",
+        }[position.kind]
+        _log.warning("the new lease table %s has no checkpoints: reading starts at %s", name, where)
+
     def report_override(self, rows: Collection[Lease]) -> None:
         """Logs once if the leases that this run found do not follow an explicit position."""
         if self._has_reported_override or not self.is_explicit:

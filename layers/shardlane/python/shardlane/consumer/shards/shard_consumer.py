@@ -96,6 +96,8 @@ class ShardConsumer:
         """That write."""
         self._not_before_s = float("-inf")
         """When an unknown write is repeated."""
+        self._write_error: str | None = None
+        """Why the last write failed, if it did."""
         self._checkpoint_s = self.held.renewed_s
         """When a checkpoint was written last; the owner before may have written one just then."""
         self._renew_since_s = float("-inf")
@@ -129,7 +131,8 @@ class ShardConsumer:
                 self._notice_failure()
                 now_s = self._clock_s()
                 if self.reading.lost or now_s >= self.held.deadline_s:
-                    return self._lost("it was not renewed in time")
+                    cause = f" ({self._write_error})" if self._write_error else ""
+                    return self._lost(f"it was not renewed in time{cause}")
                 self._reader.warn_if_stalled(now_s)
                 change = self._next_change(now_s)
                 if change is None:
@@ -250,6 +253,10 @@ class ShardConsumer:
                 return None
             answer = await self._send(change)
         result = held.judge(answer, sent_s)
+        if not isinstance(answer, Unknown):
+            self._write_error = None
+        elif self._write_error is None or self._clock_s() < held.deadline_s:
+            self._write_error = answer.reason  # The deadline cuts the last attempt short.
         self.sync.access.note_write(self.shard_id, must_repeat=result is WriteResult.UNKNOWN)
         self.channel.set_deadline(self.reading, held.deadline_s)
         self._resolve_confirmations()

@@ -149,7 +149,8 @@ class ShardReader:
         self._stall.next_read_planned(due_s)
 
     def read_failed(self, reason: str) -> None:
-        self._stall.error = reason
+        if self._stall.read_failed(reason, self._clock_s()):
+            _log.warning("%s: reads keep failing and are retried: %s", self.shard_id, reason)
         self.channel.offer(self.reading, (), 0)
 
     def refused_position(self, refusal: KinesisRefused) -> None:

@@ -19,6 +19,7 @@ from shardlane.consumer.leases import (
     ENDED,
     HORIZON,
     LATEST,
+    Answer,
     Checkpoint,
     Done,
     Lease,
@@ -39,6 +40,7 @@ _log = logging.getLogger("shardlane.consumer.shard_sync")
 
 _SOON_S = 1.0
 """After a pass that the table cut short, and between two passes at least."""
+_WARN_EVERY_S = 60.0
 
 
 class StreamRecreated(ConsumerError):
@@ -72,6 +74,11 @@ class ShardSync:
         self._hurry = Signal()
         self._listing: Listing | None = None
         self._warned_of_routing = False
+        self._warning_due_s: dict[str, float] = {}
+        self._reported_stale: set[str] = set()
+        self._denial: Unknown | None = None
+        self.pending_since_s: float | None = None
+        """Since when audits have been trying to give every shard a lease. None if one has."""
         self._initialized = asyncio.Event()
         """Set once every listed shard has a lease. Later shards are newer than this run."""
 
@@ -89,6 +96,11 @@ class ShardSync:
     def hurry(self) -> None:
         """Somebody saw what the listing does not explain."""
         self._hurry.set()
+
+    def pop_denial(self) -> Unknown | None:
+        """Return the denial to create or take a lease that arrived since the last call, if any."""
+        denial, self._denial = self._denial, None
+        return denial
 
     def is_of_another_stream(self, row: Lease) -> bool:
         """Whether the lease belongs to a different stream that has the same name."""
@@ -114,9 +126,11 @@ class ShardSync:
         """One pass; False if the table could not be read or written: try again soon."""
         # The table first: a row that has gone by then belongs to a shard that is not listed after.
         scanned_s = self._clock_s()
+        if self.pending_since_s is None:
+            self.pending_since_s = scanned_s
         found = await self.table.scan()
         if isinstance(found, Unknown):
-            _log.info("the lease table cannot be read: %s", found.reason)
+            self._warn("read the lease table", found)
             return False
         rows = {row.shard_id: row for row in found}
         own = [row for row in found if not self.is_of_another_stream(row)]
@@ -126,11 +140,13 @@ class ShardSync:
                 return False
         await self._check_identity()
         shards = await self._list()
-        return (
+        if not (
             await self._replace_stale(rows, shards)
             and await self._create_missing(rows, shards, scanned_s)
-            and await self._delete_finished(rows, shards)
-        )
+        ):
+            return False
+        self.pending_since_s = None  # A finished lease that remains delays no record.
+        return await self._delete_finished(rows, shards)
 
     # --- for the shards that are held -------------------------------------------------------
 
@@ -148,12 +164,33 @@ class ShardSync:
             children = tuple(each for each in shards if parent.shard_id in each.parents)
         for child in children:
             lease = self._lease(child)
-            while isinstance(answer := await self.table.create(lease), Unknown):
-                _log.info("%s: cannot create its lease: %s", child.shard_id, answer.reason)
+            while isinstance(await self._create(lease), Unknown):  # noqa: ASYNC110
                 await asyncio.sleep(_SOON_S * self.caller.random.random())
         return frozenset(child.shard_id for child in children)
 
     # --- inside -----------------------------------------------------------------------------
+
+    async def _create(self, lease: Lease) -> Answer:
+        answer = await self.table.create(lease)
+        if isinstance(answer, Unknown):
+            self._note_failed_write("create a lease", answer)
+        return answer
+
+    async def _delete(self, row: Lease) -> bool:
+        answer = await self.table.delete(row.shard_id, row.counter)
+        if isinstance(answer, Unknown):
+            self._warn("delete a lease", answer)
+        return not isinstance(answer, Unknown)
+
+    def _note_failed_write(self, action: str, failure: Unknown) -> None:
+        self._warn(action, failure)
+        if failure.is_denied:
+            self._denial = failure
+
+    def _warn(self, action: str, failure: Unknown) -> None:
+        if (now_s := self._clock_s()) >= self._warning_due_s.get(action, now_s):
+            self._warning_due_s[action] = now_s + _WARN_EVERY_S
+            _log.warning("cannot %s, retrying: %s", action, failure.reason)
 
     async def _check_identity(self) -> None:
         stream = await identified(self.caller, self.stream.arn)
@@ -203,20 +240,22 @@ class ShardSync:
         for row in list(rows.values()):
             if not self.is_of_another_stream(row):
                 continue
-            _log.error(
-                "%s: the lease (checkpoint %s) belongs to an earlier stream named %s; restarting "
-                "the shard at TRIM_HORIZON",
-                row.shard_id,
-                row.checkpoint.value,
-                self.stream.name,
-            )
-            if isinstance(await self.table.delete(row.shard_id, row.counter), Unknown):
+            if row.shard_id not in self._reported_stale:
+                self._reported_stale.add(row.shard_id)
+                _log.error(
+                    "%s: the lease (checkpoint %s) belongs to an earlier stream named %s; "
+                    "restarting the shard at TRIM_HORIZON",
+                    row.shard_id,
+                    row.checkpoint.value,
+                    self.stream.name,
+                )
+            if not await self._delete(row):
                 return False
             del rows[row.shard_id]
             shard = shards.get(row.shard_id)
             if shard is not None:
                 lease = self._lease(shard)
-                if isinstance(await self.table.create(lease), Unknown):
+                if isinstance(await self._create(lease), Unknown):
                     return False
                 rows[row.shard_id] = lease
         return True
@@ -225,6 +264,7 @@ class ShardSync:
         """Adds a lease that this run has not created to ``rows``. False if a write failed."""
         adopted = row if self._initialized.is_set() else await self.start.moved_back(row)
         if isinstance(adopted, Unknown):
+            self._note_failed_write("move the start of a new lease", adopted)
             return False
         rows[row.shard_id] = adopted
         return True
@@ -253,7 +293,7 @@ class ShardSync:
                 lease = self._lease(shard, *self._start_of_child(parents))
             else:
                 lease = self._lease(shard, start.checkpoint_for(shard.shard_id), start_ms)
-            answer = await self.table.create(lease)
+            answer = await self._create(lease)
             if isinstance(answer, Unknown):
                 return False
             if isinstance(answer, Done):
@@ -290,7 +330,7 @@ class ShardSync:
 
     async def _delete_finished(self, rows: dict[str, Lease], shards: dict[str, Shard]) -> bool:
         for row in deletable(rows, shards):
-            if isinstance(await self.table.delete(row.shard_id, row.counter), Unknown):
+            if not await self._delete(row):
                 return False
         return True
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from shardlane.consumer.channel.progress import Delivery
 
+FAILING_AFTER_S = 10.0
+"""Shorter runs of failed reads are normal when several applications share a shard."""
 STALLED_AFTER_S = 60.0
 HANGING_AFTER_S = 300.0
 """Longer than a stalled read, because a healthy handler can take minutes."""
@@ -17,11 +21,22 @@ class StallGuard:
         """When the last read succeeded, or else when the lease was taken."""
         self.error: str | None = None
         """The newest read error since then."""
+        self._error_due_s: float | None = None
         self._stalled_s = self.warning_due_s = now_s + STALLED_AFTER_S
 
     def read_succeeded(self, now_s: float) -> None:
-        self.read_s, self.error = now_s, None
+        self.read_s, self.error, self._error_due_s = now_s, None, None
         self._stalled_s = self.warning_due_s = now_s + STALLED_AFTER_S
+
+    def read_failed(self, reason: str, now_s: float) -> bool:
+        """Returns True once for each run of failures that lasts for ``FAILING_AFTER_S``."""
+        self.error = reason
+        if self._error_due_s is None:
+            self._error_due_s = now_s + FAILING_AFTER_S
+        if now_s < self._error_due_s:
+            return False
+        self._error_due_s = inf
+        return True
 
     def next_read_planned(self, due_s: float) -> None:
         """A long polling interval is not a stall: the planned read gets time to succeed."""
