@@ -39,7 +39,7 @@ from shardlane.parking.redrive.run import End
 from shardlane.policy import OnFailure
 from shardlane.support.validation import check_integer, check_number
 from shardlane_cli import compat
-from shardlane_cli.common.aws import Clients, add_account, explained
+from shardlane_cli.common.aws import Clients, account_words, add_account, explained
 from shardlane_cli.common.terminal import counted, duration
 from shardlane_cli.common.text import printable
 from shardlane_cli.consume.status_server import status_server
@@ -108,6 +108,11 @@ def _add_reading_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="memory|dynamodb:TABLE",
         help="where to store leases and checkpoints; use DynamoDB to share shards between "
         "processes and to resume after a restart",
+    )
+    add(
+        "--no-create-lease-table",
+        action="store_true",
+        help="exit if the lease table does not exist, so that a mistyped name cannot skip records",
     )
     add(
         "--lease-ttl",
@@ -207,6 +212,8 @@ def execute(given: argparse.Namespace) -> int:
         check_number("--handler-timeout", given.handler_timeout, exclusive=True)
         if given.leases == "memory":
             raise SettingsError("--handler-timeout requires --leases dynamodb:TABLE")
+    if given.no_create_lease_table and given.leases == "memory":
+        raise SettingsError("--no-create-lease-table requires --leases dynamodb:TABLE")
     check_number("--lease-ttl", given.lease_ttl, 3)
     if given.status_port is not None:
         check_integer("--status-port", given.status_port, 0, 65_535)
@@ -252,37 +259,47 @@ def source_of(given: argparse.Namespace) -> Source:
     raise SettingsError(f"--source must be polling or efo:NAME, got {given.source!r}")
 
 
-def leases_of(given: argparse.Namespace) -> MemoryLeaseStore | DynamoDBLeaseStore:
+def leases_of(given: argparse.Namespace, clients: Clients) -> MemoryLeaseStore | DynamoDBLeaseStore:
     kind, _, table = given.leases.partition(":")
     if given.leases == "memory":
         return MemoryLeaseStore()
     if kind == "dynamodb" and table:
-        return DynamoDBLeaseStore(table, **client_options(given))
+        create = not given.no_create_lease_table
+        return DynamoDBLeaseStore(table, create=create, **client_options(given, clients))
     raise SettingsError(f"--leases must be memory or dynamodb:TABLE, got {given.leases!r}")
 
 
-def client_options(given: argparse.Namespace) -> dict[str, Any]:
-    return {
-        # boto3 alone looks at AWS_DEFAULT_REGION only.
-        "region_name": given.region or os.environ.get("AWS_REGION"),
-        "profile": given.profile,
-        "endpoint_url": given.endpoint_url,
-    }
+def client_options(given: argparse.Namespace, clients: Clients) -> dict[str, Any]:
+    return {"session": clients.session, "endpoint_url": given.endpoint_url}
 
 
-def policy_of(given: argparse.Namespace) -> OnFailure:
+def policy_of(given: argparse.Namespace, clients: Clients | None = None) -> OnFailure:
     made_by = FailurePolicy.drop if given.on_failure == "drop" else FailurePolicy.stop
     policy = made_by(given.attempts)
     if not given.parking_table:
         return policy
-    clients = Clients(given)
-    client = clients("dynamodb", answer_within_s=2.0)
-    store = DynamoDBParkingStore(given.parking_table, client=client, s3=clients("s3"))
-    lot = ParkingLot(consumer=application_of(given), store=store)
+    clients = clients or Clients(given)
+    lot = ParkingLot(consumer=application_of(given), store=_store(given.parking_table, clients))
     if given.on_failure == "park":
         return FailurePolicy.park(lot, attempts=given.attempts)
     # The lot is read all the same: new records must not overtake those that are still parked.
     return {Exception: policy, Park: FailurePolicy.park(lot)}
+
+
+def _store(table: str, clients: Clients) -> DynamoDBParkingStore:
+    client = clients("dynamodb", answer_within_s=2.0)
+    return DynamoDBParkingStore(table, client=client, s3=clients("s3"))
+
+
+def _share_session(subscription: Subscription, given: argparse.Namespace, clients: Clients) -> None:
+    """The lot that ``PARKING_TABLE`` names would assume the role again in boto3's default session.
+
+    The AWS options do not apply to that lot, so with any of them it keeps that session.
+    """
+    lot = subscription.policies.lot
+    if lot is not None and not given.parking_table and not account_words(given):
+        store = _store(os.environ["PARKING_TABLE"], clients)
+        subscription.policies.lot = ParkingLot(consumer=lot.consumer, store=store)
 
 
 def application_of(given: argparse.Namespace) -> str:
@@ -300,13 +317,14 @@ def sink_of(given: argparse.Namespace) -> EmbeddedMetricStats | None:
 
 
 async def _consume(given: argparse.Namespace, handler: Callable[[Any], Any]) -> RunResult:
-    leases, kinesis = leases_of(given), Boto3Kinesis(**client_options(given))
+    clients = Clients(given)
+    leases, kinesis = leases_of(given, clients), Boto3Kinesis(**client_options(given, clients))
     subscription = Subscription(
         given.stream,
         source=source_of(given),
         leases=leases,
         start=None if given.start is None else Position.parse(given.start),
-        on_failure=policy_of(given),
+        on_failure=policy_of(given, clients),
         kinesis=kinesis,
         report_to=sink_of(given),
         tuning=Tuning(timings=LeaseTimings(ttl_s=given.lease_ttl, drain_s=given.drain)),
@@ -315,6 +333,7 @@ async def _consume(given: argparse.Namespace, handler: Callable[[Any], Any]) -> 
         filter_by_hash_range=given.filter_by_hash_range,
         handler_timeout_s=given.handler_timeout,
     )
+    _share_session(subscription, given, clients)
     redrive = asyncio.Event()
     if given.redrive:
         redrive.set()

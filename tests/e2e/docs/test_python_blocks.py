@@ -11,6 +11,7 @@ import re
 import signal
 import sqlite3
 import sys
+import threading
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -136,8 +137,20 @@ def workers_stop(services, monkeypatch):
             return await running
 
     monkeypatch.setattr(Subscription, "run", run_briefly)
+
+    def scheduler(_stream, _name, new_processor):
+        def start():
+            new_processor()
+            assert signal.getsignal(signal.SIGTERM) is not on_sigterm
+            signal.raise_signal(signal.SIGTERM)
+
+        return SimpleNamespace(start=start, shutdown=lambda: None)
+
     # `make peers` runs the real scheduler, which takes much longer to start.
-    monkeypatch.setattr("kcl_rs.Scheduler", lambda _stream, _name, new: SimpleNamespace(run=new))
+    monkeypatch.setattr("kcl_rs.Scheduler", scheduler)
+    monkeypatch.setattr(
+        "shardlane.kcl.adapter._stopping", threading.Event()
+    )  # kcl.stop() is final.
 
 
 def use(name, value, request):

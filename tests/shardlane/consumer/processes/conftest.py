@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -8,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess
+from tests.shardlane.consumer.processes.gateway import Gateway, serving_gateway
 from tests.shardlane.consumer.processes.local_services import LocalServices, local_services
 
 StartConsumer = Callable[..., ConsumerProcess]
@@ -34,3 +36,15 @@ def start(tmp_path: Path) -> Iterator[StartConsumer]:
             return process
 
         yield run
+
+
+@pytest.fixture
+def gateway(services: LocalServices, tmp_path: Path) -> Iterator[Gateway]:
+    with serving_gateway(services, tmp_path) as found:
+        yield found
+
+
+@pytest.fixture
+def name() -> str:
+    """A name for the streams, consumers and tables of one test."""
+    return f"test-{uuid.uuid4().hex[:12]}"
