@@ -59,6 +59,9 @@ GROUPS = {
     "lambda-standard": {
         **CONSUMER,
         "dead": Silence("PolledEventCount", 5),
+        "on-failure-queue": Limit(
+            "ApproximateNumberOfMessagesVisible ApproximateNumberOfMessagesNotVisible", 0, 1, 5
+        ),
     },
     "lambda-efo": {
         **CONSUMER,
