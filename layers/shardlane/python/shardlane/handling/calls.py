@@ -9,6 +9,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import partial, wraps
+from importlib import import_module
 from typing import Any
 
 from shardlane.record import Record
@@ -115,9 +116,8 @@ def signature_of(function: Handler, *, follow_wrapped: bool = True) -> inspect.S
     """
     options: dict[str, Any] = {}
     if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        options["annotation_format"] = Format.FORWARDREF
+        # Tools that follow import statements on an earlier Python would report a missing package.
+        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
     return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
 
 
