@@ -18,6 +18,7 @@ from botocore.exceptions import ClientError
 from shardlane.measurement.latency import MESSAGE, samples_in_text
 from shardlane_cli.common.aws import Clients, code_of, explanation
 from shardlane_cli.common.text import shell_word
+from shardlane_lab.aws.blocking import finish_in_thread
 from shardlane_lab.aws.mapping_config import RECOMMENDED, mapping_config
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.deployed import (
@@ -196,7 +197,7 @@ class AwsRun(InProcesses):
     async def _register(self, name: str) -> None:
         kinesis = self._clients("kinesis")
         request = {"StreamARN": self._outputs["StreamArn"], "ConsumerName": name}
-        await asyncio.to_thread(kinesis.register_stream_consumer, **request)
+        await finish_in_thread(kinesis.register_stream_consumer, **request)
         deadline_s = time.monotonic() + self.active_within_s
         while True:
             await asyncio.sleep(self.tick_s)  # also keeps registrations under 5 calls per second
