@@ -15,13 +15,10 @@ CONSOLE_HOSTS = {
 
 def add_console_url(stack: Stack, output_id: str, path: str) -> None:
     """Adds the output, unless the stack is deployed to a partition without a public console."""
-    host = ""
-    conditions: list[CfnCondition] = []
-    for partition, name in CONSOLE_HOSTS.items():
-        is_partition = Fn.condition_equals(Aws.PARTITION, partition)
-        condition = CfnCondition(stack, f"Partition-{partition}", expression=is_partition)
-        # The first host needs no test, because the output's condition excludes other partitions.
-        host = Fn.condition_if(condition.logical_id, name, host).to_string() if conditions else name
-        conditions.append(condition)
-    has_console = CfnCondition(stack, "HasConsole", expression=Fn.condition_or(*conditions))
+    is_in = {each: Fn.condition_equals(Aws.PARTITION, each) for each in CONSOLE_HOSTS}
+    has_console = CfnCondition(stack, "HasConsole", expression=Fn.condition_or(*is_in.values()))
+    (_, host), *others = CONSOLE_HOSTS.items()
+    for partition, other_host in others:
+        condition = CfnCondition(stack, f"Partition-{partition}", expression=is_in[partition])
+        host = Fn.condition_if(condition.logical_id, other_host, host).to_string()
     CfnOutput(stack, output_id, value=f"https://{host}/{path}", condition=has_console)
