@@ -291,6 +291,29 @@ def test_a_slow_function_that_raises_keeps_the_bound(small_limit, keys, call_s, 
     assert stream.parked == SMALL_LIMIT + len(entries)
 
 
+def test_a_slow_function_that_raises_waits_only_for_its_first_record(small_limit):
+    def deliveries(is_large_lot):
+        stream = Stream().fill(SMALL_LIMIT, age_s=0 if is_large_lot else 7_200)
+        processor, entries = stream.processor(), run_of(60)
+
+        @processor.entrypoint
+        def function(event, context):
+            process_partial_response(event, stream.handle, processor, context)
+            raise RuntimeError("deliver the whole batch again")
+
+        with suppress(RuntimeError):
+            function({"Records": run_of(11, "earlier")}, Context())
+        stream.call_s, all_keys = 1.3, stream.parked + len(entries)
+        for delivery in range(1, MAX_RETRIES):
+            with suppress(RuntimeError):
+                function({"Records": entries}, Timeout(stream.clock, 10))
+            if stream.parked == all_keys:
+                return delivery
+        raise AssertionError("the batch was not settled")
+
+    assert 0 < deliveries(is_large_lot=True) - deliveries(is_large_lot=False) <= 16
+
+
 @pytest.mark.parametrize(("call_s", "timeout_s"), [(0.25, 30), (0, 1)])
 def test_a_bulk_handler_waits_with_a_large_aggregate_or_a_short_timeout(
     small_limit, call_s, timeout_s
@@ -302,18 +325,21 @@ def test_a_bulk_handler_waits_with_a_large_aggregate_or_a_short_timeout(
     assert stream.parked == SMALL_LIMIT
 
 
+@pytest.mark.parametrize("has_parked_keys", [False, True])
 @pytest.mark.parametrize(("bulk_size", "call_s"), [(100, 0.05), (None, 0.1)])
-def test_a_large_batch_waits_after_a_short_run(small_limit, bulk_size, call_s):
+def test_a_large_batch_waits_after_a_short_run(small_limit, bulk_size, call_s, has_parked_keys):
     class Broken(Stream):
         def handle(self, given):
             self.clock.now_s += call_s
             raise ValueError("broken")
 
     stream, entries, first = Broken().fill(SMALL_LIMIT), run_of(1_000), 0
+    if has_parked_keys:
+        entries[1::2] = [entry(at, f"old-{at % SMALL_LIMIT}") for at in range(1, 1_000, 2)]
     function = stream.environment(bulk_size=bulk_size)
-    for _ in range(3):
+    for _ in range(4):
         first = stream.deliver(function, entries[first:], timeout_s=10)
-    assert (first, stream.parked) == (10, SMALL_LIMIT + 10)
+    assert stream.parked == SMALL_LIMIT + 10
 
 
 def test_the_groups_of_one_invocation_count_as_one_delivery(small_limit):

@@ -76,6 +76,9 @@ class BatchParking:
         self._started_s = batch.clock.monotonic_s()
         self._failed_attempts = 0
         """Only estimates the pace, so threads need no lock."""
+        self._first_failed = self._first_replay = len(batch.records.keys)
+        """A replay before the first failure shows that the whole batch has returned. A race between
+        threads only decides whether a bounded wait applies."""
 
     def park_behind_its_key(self, position: int) -> bool:
         """Park the record and the next ones of its key. Return False if the key was lifted."""
@@ -88,6 +91,8 @@ class BatchParking:
         if position in batch.keys.unkeyed and (hold_ms := self._hold_ms(position)):
             positions = self._unkeyed_holds.admit(positions, hold_ms)
         settled = batch.settlement.start([self.to_park(each) for each in positions])
+        if settled.has_replays:
+            self._first_replay = min(self._first_replay, position)
         parked = [positions[index] for index in settled.indexes]
         batch.record_parked(position, parked)
         if position not in parked and batch.records.keys[position] in batch.keys.former_names:
@@ -119,6 +124,7 @@ class BatchParking:
     def judge(self, position: int, error: Exception, attempts: Attempts, *, last: bool) -> Verdict:
         settlement = self.batch.settlement
         self._failed_attempts += 1
+        self._first_failed = min(self._first_failed, position)
         is_late_attempt = last or not self.batch.budget.fits(self.batch.clock.monotonic_s())
         if is_late_attempt and settlement.lot is not None:
             settlement.lot = settlement.lot.until(self.batch.deadline.answer_s)
@@ -178,7 +184,8 @@ class BatchParking:
         batch, records = self.batch, self.batch.records
         now_s, timeout_s = batch.clock.monotonic_s(), batch.budget.invocation.timeout_s
         attempt_s = (now_s - self._started_s) / self._failed_attempts
-        blocking = len(records.keys) if batch.settlement.has_replays else records.first_end
+        has_returned = self._first_replay < self._first_failed
+        blocking = len(records.keys) if has_returned else records.first_end
         attempts = blocking * batch.policies.of(error).attempts
         needed_s = attempts * attempt_s + records.first_end * PARKING_S
         has_retries = needed_s <= MAX_WAITING_TIMEOUTS * timeout_s
