@@ -29,8 +29,7 @@ demo: setup ## Compare the four consumers on this machine: two rounds of 20 s, r
 	@$(BIN)/shardlane-lab demo --seconds $(SECONDS) --out $(OUT)
 
 # Every worker imports every module, so the template tests, which start the CDK, run separately.
-# A crashed worker ends the run.
-XDIST := $(BIN)/python -m pytest --dist loadscope --no-loadscope-reorder --max-worker-restart 0
+XDIST := $(BIN)/python -m pytest --dist loadscope --no-loadscope-reorder
 SLOWEST := --durations 0 --durations-min 5
 test: export WITHOUT_GIT_HISTORY := 1
 test: setup ## Run the tests that are not marked `long`, and list those over five seconds
@@ -50,6 +49,7 @@ test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it 
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
   $(addprefix e2e/,operations whole_functions docs/test_bulk_sinks.py docs/test_demo.py \
+    docs/test_deployment_page.py \
     docs/test_async_client.py docs/test_python_blocks.py docs/test_quick_start.py docs/test_worker_quick_start.py) \
   $(addprefix lab/,aws kinesis/contract mapping/test_local_stack.py verify cli/test_aws_run.py \
     cli/test_lab_command_run.py) \
@@ -85,6 +85,8 @@ peers: lowest ## Test with real databases, SDKs, OpenTofu and third-party consum
 	  tests/shardlane/peers_clients.py -k clickhouse
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/monitoring -r tests/e2e/docs/peers_monitoring.txt
 	@PYTHONPATH=.venv/monitoring $(BIN)/python -m pytest -q tests/e2e/docs/peers_monitoring.py
+	@$(BIN)/python -m pip install -q --upgrade --target .venv/databases -r tests/e2e/docs/peers_databases.txt
+	@PYTHONPATH=.venv/databases $(BIN)/python -m pytest -q tests/e2e/docs/peers_databases.py
 	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
 	@$(BIN)/python -m pytest -q tests/stacks/soak_typescript.py
@@ -103,11 +105,12 @@ check: setup ## Check formatting, lint, types, imports, compatibility and the do
 	@$(BIN)/python -m tools.surface check tools/released/*.txt
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 
-format: setup ## Format the code, apply lint fixes and regenerate the reference pages
+format: setup ## Format the code, apply lint fixes and regenerate the reference and the SAM template
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/python tools/cli_reference.py
 	@$(BIN)/python -m tools.api_reference
+	@$(BIN)/python -m tools.template
 
 docs: setup ## Serve the documentation site on http://127.0.0.1:8000
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve

@@ -68,6 +68,7 @@ class OrderLatencyStack(Stack):
             "Alarms",
             stream_name=orders.stream.stream_name,
             application=stage.worker_name,
+            log_group=worker.log_group.log_group_name,
             props=alarms,
             parking_table=lot.table.table_name,
         )

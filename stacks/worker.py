@@ -108,6 +108,7 @@ class Worker(Construct):
                 operating_system_family=ecs.OperatingSystemFamily.LINUX,
             ),
         )
+        self.log_group = self._log_group("Logs")
         task.add_container(
             "Worker",
             image=self._image(sources),
@@ -117,9 +118,7 @@ class Worker(Construct):
             # SIGTERM, then this long to drain and to hand the shards over, then SIGKILL.
             stop_timeout=Duration.seconds(worker.stop_timeout_s),
             health_check=self._health_check(),
-            logging=ecs.LogDrivers.aws_logs(
-                stream_prefix="worker", log_group=self._log_group("Logs")
-            ),
+            logging=ecs.LogDrivers.aws_logs(stream_prefix="worker", log_group=self.log_group),
         )
         return task
 

@@ -32,7 +32,7 @@ from stacks.constructs import (
     ParkingLot,
 )
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
-from tests.stacks.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN, STREAM_ARN
+from tools.template.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN, STREAM_ARN
 
 ALARM = "AWS::CloudWatch::Alarm"
 

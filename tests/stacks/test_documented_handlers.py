@@ -20,10 +20,10 @@ from tests.e2e.docs.blocks import blocks_of, pages
 from tests.shardlane.consumer.processes.local_services import local_services
 from tests.stacks import test_example, test_other_tools
 from tests.stacks.cloud_assembly import CloudAssembly
-from tests.stacks.reference_app import STREAM_ARN
 from tests.stacks.test_printed_commands import resolver_of
 from tests.support.permissions import denied, granted, recording
 from tools.check_terraform import RECORDING
+from tools.template.reference_app import STREAM_ARN
 
 pytestmark = pytest.mark.long("it synthesizes an app for each case")
 

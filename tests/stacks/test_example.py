@@ -17,7 +17,7 @@ from shardlane_lab.dashboard import read_dashboard
 from stacks import constructs
 from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
-from tests.stacks.reference_app import KEY_ARN, STREAM_ARN
+from tools.template.reference_app import KEY_ARN, STREAM_ARN
 
 pytestmark = pytest.mark.long("it synthesizes an app for each case")
 

@@ -28,8 +28,8 @@ from stacks.synth import SettingsError
 from tests.e2e.docs.commands import check
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
 from tests.stacks.deployment import conflicts, replaced
-from tests.stacks.reference_app import ACCOUNT, FOREIGN_FAN_OUT_ARN, REGION
 from tests.stacks.test_construct_checks import ALARM, new_function, warnings_of
+from tools.template.reference_app import ACCOUNT, FOREIGN_FAN_OUT_ARN, REGION
 
 MAPPING, RULE = "AWS::Lambda::EventSourceMapping", "AWS::Events::Rule"
 ORDERS = {"data": {"type": ["order"]}}
@@ -144,7 +144,7 @@ def test_synthesis_states_the_limit_and_an_alarm_fires_at_half_of_it(
     assert f"The paused alarm fires after {alarm}." in warning
     dead = made.stack(name).one(ALARM, TreatMissingData="breaching")
     assert "Condition" not in dead.body
-    assert limit in dead.properties["AlarmDescription"]
+    assert limit in str(dead.properties["AlarmDescription"])
     period_min = dead.properties["Period"] // 60
     assert period_min == 60 or after_min <= 1_440, "CloudWatch rejects a longer window of minutes"
     last_poll = Datum(
