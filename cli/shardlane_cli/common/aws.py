@@ -17,7 +17,7 @@ from botocore.config import Config
 from shardlane.errors import ParkingError, ShardlaneError
 from shardlane.parking.dynamodb.table import MAX_CONNECTIONS
 from shardlane.record import OURS, RawRecord
-from shardlane.support.aws_errors import clarify, code_and_message
+from shardlane.support.aws_errors import clarify, code_and_message, hide_header_value
 from shardlane.support.sessions import new_session
 from shardlane_cli.common.text import option_words
 
@@ -120,6 +120,7 @@ def explanation(error: Exception) -> str:
         clarify(error)
         text = ": ".join(filter(None, (error.operation_name, *code_and_message(error))))
     else:
+        hide_header_value(error)
         text = _HINTS.get(type(error), str(error)) + _origin(error)
     return " ".join(text.split())
 

@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, NoReturn
 
-from shardlane import FailurePolicy, Park, ParkingLot
+from shardlane import FailurePolicy, Park
 from shardlane.consumer import (
     Boto3Kinesis,
     ConsumerError,
@@ -33,7 +33,6 @@ from shardlane.consumer import (
     workers,
 )
 from shardlane.errors import HandlerTimeout, SettingsError, ShardlaneError
-from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.operations import iter_keys
 from shardlane.parking.redrive.run import End
 from shardlane.policy import OnFailure
@@ -42,6 +41,7 @@ from shardlane_cli import compat
 from shardlane_cli.common.aws import Clients, account_words, add_account, explained
 from shardlane_cli.common.terminal import counted, duration
 from shardlane_cli.common.text import printable
+from shardlane_cli.consume.session_lot import SessionLot
 from shardlane_cli.consume.status_server import status_server
 from shardlane_cli.lot.location import batched
 
@@ -279,16 +279,11 @@ def policy_of(given: argparse.Namespace, clients: Clients | None = None) -> OnFa
     if not given.parking_table:
         return policy
     clients = clients or Clients(given)
-    lot = ParkingLot(consumer=application_of(given), store=_store(given.parking_table, clients))
+    lot = SessionLot(clients, table=given.parking_table, consumer=application_of(given))
     if given.on_failure == "park":
         return FailurePolicy.park(lot, attempts=given.attempts)
     # The lot is read all the same: new records must not overtake those that are still parked.
     return {Exception: policy, Park: FailurePolicy.park(lot)}
-
-
-def _store(table: str, clients: Clients) -> DynamoDBParkingStore:
-    client = clients("dynamodb", answer_within_s=2.0)
-    return DynamoDBParkingStore(table, client=client, s3=clients("s3"))
 
 
 def _share_session(subscription: Subscription, given: argparse.Namespace, clients: Clients) -> None:
@@ -298,8 +293,12 @@ def _share_session(subscription: Subscription, given: argparse.Namespace, client
     """
     lot = subscription.policies.lot
     if lot is not None and not given.parking_table and not account_words(given):
-        store = _store(os.environ["PARKING_TABLE"], clients)
-        subscription.policies.lot = ParkingLot(consumer=lot.consumer, store=store)
+        subscription.policies.lot = SessionLot(
+            clients,
+            table=os.environ["PARKING_TABLE"],
+            consumer=lot.consumer,
+            max_parked_keys=lot.max_parked_keys,
+        )
 
 
 def application_of(given: argparse.Namespace) -> str:

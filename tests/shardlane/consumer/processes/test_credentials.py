@@ -4,7 +4,9 @@ import asyncio
 import os
 import signal
 import traceback
+from contextlib import asynccontextmanager
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from botocore.credentials import AssumeRoleCredentialFetcher
@@ -46,6 +48,14 @@ async def send(stream, text):
         return await producer.send([Outgoing(text.encode(), key="alice")])
     finally:
         await producer.close()
+
+
+@asynccontextmanager
+async def closed_after(resource):
+    try:
+        yield resource
+    finally:
+        await resource.close()
 
 
 async def read_first(stream, **settings):
@@ -138,6 +148,20 @@ def test_consume_asks_for_one_mfa_code(gateway, stream, name, lot, monkeypatch):
     assert len(prompts) == gateway.issued == 1
 
 
+def test_shared_session_keeps_the_limit_of_the_environments_lot(monkeypatch):
+    async def run(subscription, *_):
+        limits.append(subscription.policies.lot.max_parked_keys)
+        raise ConsumerError("ended before the first request")
+
+    limits = []
+    monkeypatch.setattr("shardlane_cli.consume.command._run", run)
+    monkeypatch.setenv("PARKING_TABLE", "parking")
+    monkeypatch.setenv("PARKING_CONSUMER", "billing")
+    monkeypatch.setenv("MAX_PARKED_KEYS", "7")
+    consume("orders")
+    assert limits == [7]
+
+
 @pytest.mark.parametrize("source", ["role profile", "web identity"])
 def test_denied_role_ends_the_run_with_the_fix(gateway, stream, source, monkeypatch, capsys):
     gateway.use(source, monkeypatch)
@@ -170,6 +194,13 @@ def test_worker_waits_for_the_containers_agent(gateway, stream, name, monkeypatc
     assert "retrying" in caplog.text
 
 
+@SLOW
+def test_consume_with_a_lot_waits_for_the_containers_agent(gateway, stream, monkeypatch, caplog):
+    gateway.use("container", monkeypatch)
+    gateway.fail = lambda action, _: None if "retrying" in caplog.text else (503, "", "restarting")
+    assert consume(stream, "--parking-table", stream) == 0
+
+
 @pytest.mark.parametrize("part", ["kinesis", "direct read", "lease table", "parking table"])
 def test_errors_omit_the_session_token(gateway, stream, name, part, monkeypatch):
     gateway.use("container", monkeypatch)
@@ -185,6 +216,40 @@ def test_errors_omit_the_session_token(gateway, stream, name, part, monkeypatch)
     with pytest.raises((ConsumerError, ParkingError), match="does not match") as caught:
         request()
     assert gateway.token not in "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.parametrize("part", ["kinesis", "lease table", "parking table", "command"])
+def test_errors_omit_a_token_with_a_line_break(gateway, stream, part, monkeypatch, caplog, capsys):
+    """A secret that was written with ``echo`` ends with one."""
+    monkeypatch.setenv("AWS_SESSION_TOKEN", f"{gateway.token}\n")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", gateway.url)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    monkeypatch.setattr("boto3.DEFAULT_SESSION", None)
+    monkeypatch.setattr("botocore.endpoint.time", SimpleNamespace(sleep=lambda _: None))
+
+    async def request():
+        async with closed_after(Boto3Kinesis()) as kinesis:
+            await kinesis.call("ListShards", {"StreamName": stream})
+
+    async def open_leases():
+        async with closed_after(DynamoDBLeaseStore("leases")) as store:
+            opening = asyncio.create_task(store.open(None))
+            while not (caplog.text or opening.done()):
+                await asyncio.wait([opening], timeout=0.02)
+            opening.cancel()
+
+    if part == "command":
+        assert main(["parked", "--table", stream, "--consumer", "billing"]) == 2
+        text = " ".join(capsys.readouterr().err.split())
+    elif part == "lease table":
+        asyncio.run(open_leases())
+        text = caplog.text
+    else:
+        with pytest.raises((ConsumerError, ParkingError)) as caught:
+            asyncio.run(request()) if part == "kinesis" else parked_keys(stream)
+        text = "".join(traceback.format_exception(caught.value))
+    assert gateway.token not in text
+    assert "line break" in text
 
 
 def test_producer_report_omits_the_session_token(gateway, stream, monkeypatch):

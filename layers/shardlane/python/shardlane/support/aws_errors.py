@@ -77,6 +77,13 @@ def clarify(error: Any) -> None:
         add_advice(error, f"Check that the role exists and that its trust policy allows {action}")
 
 
+def hide_header_value(error: Exception) -> None:
+    """Remove the credential that ``http.client`` quotes when it rejects a request's header."""
+    if "Invalid header value" in str(error):
+        error.args = ("A request header is invalid. Check the credentials for a line break",)
+        error.__cause__ = None  # This also keeps the original error out of tracebacks.
+
+
 def add_advice(error: Any, advice: str) -> None:
     """Append a sentence to the message of a ``ClientError``, unless it is already there."""
     _, message = code_and_message(error)

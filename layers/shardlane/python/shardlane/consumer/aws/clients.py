@@ -13,7 +13,7 @@ from shardlane.support.validation import invalid
 
 _TIMEOUTS = ("connect_timeout", "read_timeout")
 
-_creating = threading.RLock()
+session_lock = threading.RLock()
 """A session is not thread-safe, and the application may pass the same one to several objects.
 
 The lock is reentrant because its holder may fork: gevent does so to run a ``credential_process``.
@@ -22,9 +22,9 @@ The lock is reentrant because its holder may fork: gevent does so to run a ``cre
 if hasattr(os, "register_at_fork"):
     # A child must not inherit the lock from a thread that exists only in its parent.
     os.register_at_fork(
-        before=_creating.acquire,
-        after_in_parent=_creating.release,
-        after_in_child=_creating.release,
+        before=session_lock.acquire,
+        after_in_parent=session_lock.release,
+        after_in_child=session_lock.release,
     )
 
 
@@ -52,7 +52,7 @@ class ClientFactory:
 
         from shardlane.support.truncation import reject_truncated
 
-        with _creating:
+        with session_lock:
             if self._session is None:
                 self._session = new_session(self._profile, self._config)
             config = Config(**_with_session_timeouts(defaults or {}, self._session))
@@ -62,20 +62,19 @@ class ClientFactory:
         return client
 
 
-def parse_times_as_numbers(client: Any) -> bool:
+def parse_times_as_numbers(client: Any) -> None:
     """Make one client return epoch seconds, which is faster than creating datetimes.
 
     Its session must not change, because that also creates the STS client of an assumed role.
-    Returns False if this version of botocore lacks the private attribute that this needs.
+    Does nothing if this version of botocore lacks the private attribute that this needs.
     """
     from botocore.parsers import ResponseParserFactory
 
     endpoint: Any = getattr(client, "_endpoint", None)
     if not hasattr(endpoint, "_response_parser_factory"):
-        return False
+        return
     endpoint._response_parser_factory = factory = ResponseParserFactory()
     factory.set_parser_defaults(timestamp_parser=_epoch_s)
-    return True
 
 
 def _epoch_s(value: float | str) -> float:

@@ -22,7 +22,7 @@ from shardlane.consumer.aws.responses import Decode, page_decoder
 from shardlane.consumer.aws.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
 from shardlane.consumer.threads import DaemonPool
-from shardlane.support.aws_errors import clarify, is_credential_outage
+from shardlane.support.aws_errors import clarify, hide_header_value, is_credential_outage
 from shardlane.support.sessions import CONNECT_TIMEOUT_S
 
 
@@ -106,7 +106,6 @@ class Boto3Kinesis:
         self._pool = DaemonPool("shardlane-kinesis", MAX_CALLS)
         self._lock = threading.Lock()
         self._client: Any = None
-        self._returns_datetimes = True
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]:
         try:
@@ -149,8 +148,7 @@ class Boto3Kinesis:
         client = self._made()
         call = self._read if operation == "GetRecords" else by_boto3(client)
         response = call(operation, request)
-        if self._returns_datetimes:
-            _convert_times(response)
+        _convert_times(response)  # A stub or an event hook bypasses the client's parser.
         return response
 
     def _made(self) -> Any:
@@ -162,7 +160,7 @@ class Boto3Kinesis:
                     if is_credential_outage(error):
                         raise
                     raise ConsumerError(f"cannot create a Kinesis client: {error}") from error
-                self._returns_datetimes = not parse_times_as_numbers(client)
+                parse_times_as_numbers(client)
                 self._read = call_of(client, self._decode) if self._decode else by_boto3(client)
                 self._client = client
             return self._client
@@ -321,6 +319,7 @@ def raise_translated(error: Exception, operation: str) -> NoReturn:
         told = error.response.get("Error", {})
         code, message = told.get("Code", "Unknown"), told.get("Message", "")
         raise KinesisRefused(code, message, operation) from error
+    hide_header_value(error)
     if isinstance(error, (NoCredentialsError, ParamValidationError)):
         raise ConsumerError(f"{operation}: {error}") from error
     broken = (BotoCoreError, ResponseParserError, ParserError, OSError, ValueError)

@@ -38,6 +38,7 @@ from shardlane.support.aws_errors import (
     add_advice,
     clarify,
     code_and_message,
+    hide_header_value,
     is_credential_outage,
     is_denial,
     is_from_sts,
@@ -295,6 +296,7 @@ def _reason(error: Exception) -> str:
     from botocore.exceptions import ClientError
 
     if not isinstance(error, ClientError):
+        hide_header_value(error)
         return f"{type(error).__name__}: {error}"
     clarify(error)
     code, message = code_and_message(error)
@@ -452,8 +454,10 @@ class DynamoDBLeaseTable:
     async def _ask(self, operation: str, request: Request) -> Mapping[str, Any] | Refused | Unknown:
         from botocore.exceptions import ClientError
 
+        request = request | {"TableName": self.name}
         try:
-            return await self._pool.run(self._call, operation, request | {"TableName": self.name})
+            with warning_if_slow("DynamoDB", f"{operation} of the lease table {self.name}"):
+                return await self._pool.run(self._call, operation, request)
         except ClientError as error:
             return self._refused(operation, error)
         except Exception as error:

@@ -20,7 +20,13 @@ from shardlane.errors import ParkingError, StoreUnavailable, is_transient
 from shardlane.formats.dynamodb import Item, typed
 from shardlane.parking.retries import abandonment, raise_if_abandoned
 from shardlane.parking.transactions import TransactionCancelled
-from shardlane.support.aws_errors import add_advice, clarify, code_and_message, is_denial
+from shardlane.support.aws_errors import (
+    add_advice,
+    clarify,
+    code_and_message,
+    hide_header_value,
+    is_denial,
+)
 from shardlane.support.certificates import reuse_root_certificates
 from shardlane.support.truncation import reject_truncated
 
@@ -57,6 +63,7 @@ def parking_errors(where: str, table: str = "") -> Iterator[None]:
         message = f"{where}: {error}{_other_table_hint(error, table)}"
         raise (StoreUnavailable if may_pass else ParkingError)(message) from error
     except _TRANSIENT_ERRORS as error:
+        hide_header_value(error)
         raise StoreUnavailable(f"{where}: {error}") from error
     except BotoCoreError as error:
         raise ParkingError(f"{where}: {error}") from error
