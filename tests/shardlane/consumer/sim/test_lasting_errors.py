@@ -17,7 +17,7 @@ from urllib3 import HTTPResponse
 from shardlane import FailurePolicy, ParkingLot
 from shardlane.consumer import DynamoDBLeaseStore, EmbeddedMetricStats, Source, by_key, workers
 from shardlane.consumer.errors import KinesisRefused, LeaseTableError
-from shardlane.consumer.leases import ENDED, Lease, Unknown
+from shardlane.consumer.leases import ENDED, Lease, LeaseTimings, Unknown
 from shardlane.errors import ParkingError
 from shardlane.parking.dynamodb.table import parking_errors
 from shardlane.parking.stores import MemoryParkingStore
@@ -136,6 +136,71 @@ def test_worker_that_holds_a_lease_retries_a_denial(operation, log):
         await stage.until(1)
 
     play(scene, shards=2)
+
+
+def test_denial_that_a_retry_overcame_does_not_end_the_run():
+    """The worker's only shard ends, and its child waits for the other worker's shard."""
+
+    async def scene(stage):
+        release = asyncio.Event()
+        stores = [FailingStore(stage), FailingStore(stage)]
+        fleet = [stage.start(lambda _: release.wait(), store=each) for each in stores]
+        await asyncio.sleep(10)
+        stage.put("1", hash_key=2**128 - 1)
+        await stage.until(1)
+        store = stores[[each.stats().shards[0].shard_id for each in fleet].index(SHARD)]
+
+        async def deny_once(lease):
+            del store.create
+            return DENIED
+
+        store.create = deny_once
+        for each in stores:
+            each.failures["scan"] = OUTAGE
+        stage.merge(SHARD, "shardId-000000000001")
+        await asyncio.sleep(3)
+        assert stage.rows[SHARD].is_ended
+        for each in stores:
+            each.failures.clear()
+        await asyncio.sleep(5)
+        release.set()
+        assert [each.health().ok for each in fleet] == [True, True]
+
+    play(scene, shards=2)
+
+
+async def test_stop_does_not_wait_for_a_scan_that_hangs(stage):
+    """No timeout of the lease client covers a request's wait for its credentials."""
+    store = FailingStore(stage)
+    subscription = stage.start(store=store)
+    await asyncio.sleep(5)
+    store.scan = lambda: asyncio.sleep(300, OUTAGE)
+    await asyncio.sleep(2)
+    stage.put("1")
+    await stage.until(1)
+    assert (await asyncio.wait_for(stage.stop(subscription), 5)).is_clean
+    assert stage.rows[SHARD].owner is None
+    assert stage.rows[SHARD].checkpoint.is_number
+
+
+async def test_lease_request_that_hangs_is_logged(stage, log):
+    store = dynamodb_store(lambda _: (200, {"Table": {"TableStatus": "ACTIVE"}, "Items": []}))
+    stage.start(store=store)
+    await asyncio.sleep(5)
+    store._pool.run = lambda *_: asyncio.sleep(300, {"Items": []})
+    await asyncio.sleep(30)
+    assert "Scan of the lease table leases has taken" in log.text
+
+
+async def test_failing_renewals_of_a_long_lease_are_logged(stage, log):
+    store = FailingStore(stage)
+    subscription = stage.start(store=store, timings=LeaseTimings(ttl_s=120))
+    await asyncio.sleep(5)
+    store.failures["write"] = DENIED
+    stage.put("1")
+    await asyncio.sleep(30)
+    assert log.text.count("not authorized") == 1
+    assert subscription.stats().counters.leases_lost == 0
 
 
 async def test_briefly_denied_renewals_keep_the_lease(stage):
@@ -298,6 +363,19 @@ async def test_only_a_refusal_of_the_parking_table_ends_the_run(stage, code, log
     else:
         with pytest.raises(ParkingError, match=code):
             await asyncio.wait_for(stage.ended(subscription), 5)
+
+
+async def test_outage_while_the_parking_client_is_created_is_retried(stage, log, monkeypatch):
+    def fail(*_, **__):
+        with parking_errors("table parking"):
+            raise exceptions.CredentialRetrievalError(provider="container-role", error_msg="503")
+
+    lot = ParkingLot(consumer="billing", store=MemoryParkingStore())
+    stage.put("1")
+    with monkeypatch.context() as patch:
+        patch.setattr("shardlane.consumer.parking.client.OpenLot", fail)
+        await assert_retried(stage.start(on_failure=FailurePolicy.park(lot)), log, "503", 120)
+    await stage.until(1)
 
 
 @pytest.mark.parametrize("reads_first", [False, True])

@@ -133,7 +133,7 @@ class LotScreening(Screening):
             self.watch()
 
     async def _read_parked_keys(self) -> None:
-        self._settlement.lot = await self._client.open()
+        self._settlement.lot = await self._client.open_when_available()
         await self._client.refresh()
         if self._client.keys.needs_checks:
             self.watch()

@@ -95,6 +95,17 @@ class LotClient:
         assert self.opened is not None
         return self.opened
 
+    async def open_when_available(self) -> OpenLot:
+        """Creating the table's client fetches container credentials, whose agent can be down."""
+        failures = 0
+        while True:
+            try:
+                return await self.open()
+            except StoreUnavailable as error:
+                failures += 1
+                _log.warning("Cannot open the parking table, retrying: %s", error)
+                await asyncio.sleep(_BACKOFF.wait_ms(failures, self.draw()) / 1000)
+
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         if self._has_threads if self.opened is None else self.opened.blocking:
             return await self._pool.run(self._in_pool, partial(function, *args, **kwargs))

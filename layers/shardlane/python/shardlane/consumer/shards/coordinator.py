@@ -61,6 +61,7 @@ class LeaseCoordinator:
         self._clock_s = asyncio.get_running_loop().time
         self._stopping = False
         self._stopped = asyncio.Event()
+        self._scan_timeout: asyncio.Timeout | None = None
         self._tasks: dict[asyncio.Task[ShutdownReason], ShardConsumer] = {}
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.worked_s = self._clock_s()
@@ -104,6 +105,8 @@ class LeaseCoordinator:
         """Takes nothing more, not even what is under way; finishes what has started and releases
         everything, each shard within its deadline."""
         self._stopping = True
+        if self._scan_timeout is not None and self._scan_timeout.when() is None:
+            self._scan_timeout.reschedule(self._clock_s() + self._timings.answer_s)
         self.sync.changed.set()
         await self._stopped.wait()
         for shard in self.shards.values():
@@ -133,7 +136,7 @@ class LeaseCoordinator:
 
     async def _look(self) -> int:
         """One scan, and what follows from it; returns how many leases there are."""
-        rows = await self._table.scan()
+        rows = await self._scan()
         if self._stopping:
             return 0
         if isinstance(rows, Unknown):
@@ -155,6 +158,16 @@ class LeaseCoordinator:
         self._raise_if_denied([*answers, self.sync.pop_denial()])
         self._note(next((each for each in answers if isinstance(each, Unknown)), None))
         return len(rows)
+
+    async def _scan(self) -> list[Lease] | Unknown:
+        """A scan can wait minutes for its credentials, so ``stop`` gives it a deadline."""
+        try:
+            async with asyncio.timeout(None) as self._scan_timeout:
+                return await self._table.scan()
+        except TimeoutError:
+            return Unknown("the scan timed out")
+        finally:
+            self._scan_timeout = None
 
     def _raise_if_denied(self, answers: Sequence[Answer | None]) -> None:
         """A worker that holds a lease is still reading, so it retries instead."""

@@ -31,6 +31,7 @@ from shardlane.consumer.shards.shard_reader import ShardReader
 from shardlane.consumer.shards.shard_sync import ShardSync
 from shardlane.consumer.stats import Counters, ShardStats
 from shardlane.consumer.supervision.cut_off import CutOffTimer
+from shardlane.consumer.supervision.stall import FAILING_AFTER_S
 from shardlane.consumer.threads import Signal
 
 _log = logging.getLogger("shardlane.consumer.shard_consumer")
@@ -98,6 +99,7 @@ class ShardConsumer:
         """When an unknown write is repeated."""
         self._write_error: str | None = None
         """Why the last write failed, if it did."""
+        self._failing_since_s = 0.0
         self._checkpoint_s = self.held.renewed_s
         """When a checkpoint was written last; the owner before may have written one just then."""
         self._renew_since_s = float("-inf")
@@ -253,10 +255,7 @@ class ShardConsumer:
                 return None
             answer = await self._send(change)
         result = held.judge(answer, sent_s)
-        if not isinstance(answer, Unknown):
-            self._write_error = None
-        elif self._write_error is None or self._clock_s() < held.deadline_s:
-            self._write_error = answer.reason  # The deadline cuts the last attempt short.
+        self._note_write(answer)
         self.sync.access.note_write(self.shard_id, must_repeat=result is WriteResult.UNKNOWN)
         self.channel.set_deadline(self.reading, held.deadline_s)
         self._resolve_confirmations()
@@ -280,6 +279,17 @@ class ShardConsumer:
             self.counters.leases_handed_over += 1
             self.drain()
         return None
+
+    def _note_write(self, answer: Answer) -> None:
+        now_s = self._clock_s()
+        if not isinstance(answer, Unknown):
+            self._write_error = None
+        elif self._write_error is None:
+            self._write_error, self._failing_since_s = answer.reason, now_s
+        elif now_s < self.held.deadline_s:  # The deadline cuts the last attempt short.
+            self._write_error = answer.reason
+            if now_s >= self._failing_since_s + FAILING_AFTER_S:
+                self.sync.warn("renew a lease", answer)
 
     async def _send(self, change: Change) -> Answer:
         held, sync = self.held, self.sync

@@ -102,6 +102,12 @@ class ShardSync:
         denial, self._denial = self._denial, None
         return denial
 
+    def warn(self, action: str, failure: Unknown) -> None:
+        """Log a failed request, at most once a minute for each action."""
+        if (now_s := self._clock_s()) >= self._warning_due_s.get(action, now_s):
+            self._warning_due_s[action] = now_s + _WARN_EVERY_S
+            _log.warning("cannot %s, retrying: %s", action, failure.reason)
+
     def is_of_another_stream(self, row: Lease) -> bool:
         """Whether the lease belongs to a different stream that has the same name."""
         return row.stream_created_ms not in (None, self.stream.created_ms)
@@ -130,7 +136,7 @@ class ShardSync:
             self.pending_since_s = scanned_s
         found = await self.table.scan()
         if isinstance(found, Unknown):
-            self._warn("read the lease table", found)
+            self.warn("read the lease table", found)
             return False
         rows = {row.shard_id: row for row in found}
         own = [row for row in found if not self.is_of_another_stream(row)]
@@ -174,23 +180,20 @@ class ShardSync:
         answer = await self.table.create(lease)
         if isinstance(answer, Unknown):
             self._note_failed_write("create a lease", answer)
+        else:
+            self._denial = None
         return answer
 
     async def _delete(self, row: Lease) -> bool:
         answer = await self.table.delete(row.shard_id, row.counter)
         if isinstance(answer, Unknown):
-            self._warn("delete a lease", answer)
+            self.warn("delete a lease", answer)
         return not isinstance(answer, Unknown)
 
     def _note_failed_write(self, action: str, failure: Unknown) -> None:
-        self._warn(action, failure)
+        self.warn(action, failure)
         if failure.is_denied:
             self._denial = failure
-
-    def _warn(self, action: str, failure: Unknown) -> None:
-        if (now_s := self._clock_s()) >= self._warning_due_s.get(action, now_s):
-            self._warning_due_s[action] = now_s + _WARN_EVERY_S
-            _log.warning("cannot %s, retrying: %s", action, failure.reason)
 
     async def _check_identity(self) -> None:
         stream = await identified(self.caller, self.stream.arn)
