@@ -15,7 +15,14 @@ from botocore.config import Config
 from urllib3 import HTTPResponse
 
 from shardlane import FailurePolicy, ParkingLot
-from shardlane.consumer import DynamoDBLeaseStore, EmbeddedMetricStats, Source, by_key, workers
+from shardlane.consumer import (
+    Boto3Kinesis,
+    DynamoDBLeaseStore,
+    EmbeddedMetricStats,
+    Source,
+    by_key,
+    workers,
+)
 from shardlane.consumer.errors import KinesisRefused, LeaseTableError
 from shardlane.consumer.leases import ENDED, Lease, LeaseTimings, Unknown
 from shardlane.errors import ParkingError
@@ -190,6 +197,14 @@ async def test_lease_request_that_hangs_is_logged(stage, log):
     store._pool.run = lambda *_: asyncio.sleep(300, {"Items": []})
     await asyncio.sleep(30)
     assert "Scan of the lease table leases has taken" in log.text
+
+
+async def test_read_that_hangs_is_logged_before_its_timeout(stage, log):
+    kinesis = Boto3Kinesis()
+    kinesis._pool.run = lambda *_: asyncio.sleep(300)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(kinesis.call("GetRecords", {}), 30)
+    assert "GetRecords has taken" in log.text
 
 
 async def test_failing_renewals_of_a_long_lease_are_logged(stage, log):

@@ -8,6 +8,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from functools import lru_cache, partial
@@ -21,6 +22,7 @@ from shardlane.consumer.aws.frames import EVENT, FrameReader
 from shardlane.consumer.aws.responses import Decode, page_decoder
 from shardlane.consumer.aws.signed_calls import Call, by_boto3, call_of, is_refresh_failure
 from shardlane.consumer.errors import ConsumerError, KinesisRefused, KinesisUnreachable
+from shardlane.consumer.supervision.slow_requests import warning_if_slow
 from shardlane.consumer.threads import DaemonPool
 from shardlane.support.aws_errors import clarify, hide_header_value, is_credential_outage
 from shardlane.support.sessions import CONNECT_TIMEOUT_S
@@ -108,8 +110,11 @@ class Boto3Kinesis:
         self._client: Any = None
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]:
+        # The control plane reports its own requests. A read would be silent until its timeout.
+        is_read = operation == "GetRecords"
         try:
-            answer = await self._pool.run(self._ask, operation, request)
+            with warning_if_slow("Kinesis", operation) if is_read else nullcontext():
+                answer = await self._pool.run(self._ask, operation, request)
         except Exception as error:  # every kind has its translation
             raise_translated(error, operation)
         date = answer["ResponseMetadata"]["HTTPHeaders"].get("date")
