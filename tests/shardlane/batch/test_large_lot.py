@@ -10,8 +10,8 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure
 from shardlane.errors import StoreUnavailable
-from shardlane.handling import parking_limits
-from shardlane.handling.room import Room
+from shardlane.handling.limits import parking_limits
+from shardlane.handling.limits.lot_size import LotSizeQuota
 from shardlane.parking.keys import Tries, key_hash
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import parked, parked_key
@@ -458,11 +458,11 @@ def test_threads_of_one_invocation_write_one_new_key_at_a_time():
 
 
 def test_a_count_allows_for_the_keys_that_other_threads_are_writing():
-    room = Room(lambda: 0.0)
-    assert [room.reserve(lambda: 2) for _ in range(3)] == [True, True, False]
-    room.release(is_used=False)
-    room.release(is_used=True)
-    assert [room.reserve(lambda: 1) for _ in range(2)] == [True, False]
+    quota = LotSizeQuota(lambda: 0.0)
+    assert [quota.reserve(lambda: 2) for _ in range(3)] == [True, True, False]
+    quota.release(is_used=False)
+    quota.release(is_used=True)
+    assert [quota.reserve(lambda: 1) for _ in range(2)] == [True, False]
 
 
 def test_max_parked_keys_adds_no_request_to_a_healthy_batch():

@@ -3,7 +3,7 @@
 import pytest
 
 from shardlane import BadRecord, FailurePolicy, HandlerTimeout, Park, ParkingLot
-from shardlane.handling import parking_limits
+from shardlane.handling.limits import parking_limits
 from tests.shardlane.behavior.consumers import Sink
 
 LARGE, COUNT = 20, 40

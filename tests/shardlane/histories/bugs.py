@@ -16,7 +16,7 @@ from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.batch.state import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.formats import aggregate
-from shardlane.handling.parking_limits import ParkingLimits
+from shardlane.handling.limits.parking_limits import ParkingLimits
 from shardlane.handling.settlement import Settlement
 from shardlane.parking.lot import Lookup, OpenLot, Settled
 from shardlane.parking.redrive.run import Redrive

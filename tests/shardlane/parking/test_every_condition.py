@@ -10,8 +10,9 @@ import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
 from shardlane.batch.calls.dispatch import Dispatcher
-from shardlane.handling import credit, settlement
-from shardlane.handling.parking_limits import ParkingLimits
+from shardlane.handling import settlement
+from shardlane.handling.limits import credit
+from shardlane.handling.limits.parking_limits import ParkingLimits
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
@@ -664,7 +665,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         10,
         rules.test_an_outage_parks_few_keys_in_an_hour,
     ),
-    "successes earn credit": (credit.Credit, "handled", _no, rules.test_successes_pay_for_parking),
+    "successes earn credit": (credit.Credit, "earn", _no, rules.test_successes_pay_for_parking),
     "successes pay in advance": (
         credit.Credit,
         "retrying",

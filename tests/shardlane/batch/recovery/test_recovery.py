@@ -10,7 +10,7 @@ from aws_lambda_powertools.utilities.batch.exceptions import BatchProcessingErro
 
 from shardlane import Drop, FailurePolicy, Outage, PartialFailure
 from shardlane.errors import HandlerTimeout, StoreUnavailable
-from shardlane.handling import parking_limits
+from shardlane.handling.limits import parking_limits
 from shardlane.parking.redrive import redrive_event
 from tests.shardlane.batch.function import HANG, TIMEOUT, aggregate, drop, hangs, rows
 from tests.support.parking_function import event_from

@@ -11,7 +11,7 @@ from shardlane.batch.runner import name_of
 from shardlane.batch.state import Batch
 from shardlane.clock import elapsed_s, has_runtime_api
 from shardlane.handling.calls import Handler, is_async
-from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
+from shardlane.handling.limits.parking_limits import IS_OUTAGE_ADVICE
 from shardlane.outcome import BatchOutcome
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from shardlane.batch.invocation import HandlerState, Invocation
 from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock, deadline_of
-from shardlane.handling.blockers import Blockers
 from shardlane.handling.calls import Call
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.max_wait import BlockedDeliveries
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import DropLimit
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import BatchOutcome
@@ -38,10 +38,15 @@ async def process_on_running_loop(
 
     Calls are cancelled at the deadline, and nothing is remembered for the next delivery.
     """
-    policies, credit = Policies(FailurePolicy.stop()), Credit(clock.monotonic_s)
+    policies, limit_state = Policies(FailurePolicy.stop()), LimitState(clock.monotonic_s)
     overrun = Interrupt(clock, deadline_of(context, None, clock.monotonic_s()), Invocation())
-    budget = Budget(overrun, HandlerState(DropLimit(policies, credit), Blockers(credit)))
-    settlement = Settlement(policies, None, draw=draw, credit=credit)
+    budget = Budget(
+        overrun,
+        HandlerState(
+            DropLimit(policies, limit_state), BlockedDeliveries(limit_state.blocked_times)
+        ),
+    )
+    settlement = Settlement(policies, None, draw=draw, limit_state=limit_state)
     batch = Batch(EventRecords(entries), settlement, budget)
     await run_on_loop(Dispatcher(batch, Failures(BatchParking(batch))), handler, workers)
     return batch.outcome()

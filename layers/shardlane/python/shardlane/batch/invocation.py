@@ -11,7 +11,7 @@ from typing import Any
 
 from shardlane.batch.events.records import EventRecords
 from shardlane.clock import remaining_ms
-from shardlane.handling.blockers import Blockers
+from shardlane.handling.limits.max_wait import BlockedDeliveries
 from shardlane.handling.rules import DropLimit
 from shardlane.record import stream_order
 
@@ -23,9 +23,9 @@ _lock = threading.Lock()
 class HandlerState:
     """What one handler's batches share, so that chunks of an event behave like the whole event."""
 
-    def __init__(self, drops: DropLimit, blockers: Blockers) -> None:
+    def __init__(self, drops: DropLimit, blocked_deliveries: BlockedDeliveries) -> None:
         self.drops = drops
-        self.blockers = blockers
+        self.blocked_deliveries = blocked_deliveries
         self.longest_call_s: float | None = None
         self.unsettled: dict[tuple[int, int], str] = {}
         """The key of each record that an earlier batch left in the stream."""

@@ -33,9 +33,9 @@ from shardlane.batch.state import Batch
 from shardlane.batch.transactions import TransactionCheck
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import BadEvent, SettingsError
-from shardlane.handling.blockers import Blockers
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.max_wait import BlockedDeliveries
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.probes import Probes, Suspicion
 from shardlane.handling.rules import OVERTAKEN_WARNING, DropLimit
 from shardlane.handling.settlement import Settlement
@@ -93,8 +93,8 @@ class Runner:
         self.host = host
         self._has_failure_hook = has_failure_hook
         self._process_notes = MemoryNotes()
-        self._credit = Credit(partial(elapsed_s, self.clock))
-        self._extra_attempts = ExtraAttempts(policies, self._credit.now_s)
+        self._limit_state = LimitState(partial(elapsed_s, self.clock))
+        self._extra_attempts = ExtraAttempts(policies, self._limit_state.now_s)
         self._suspicion = Suspicion()
         self._transactions = TransactionCheck(logger)
         self.redrive_candidates: set[tuple[str, int]] = set()
@@ -121,7 +121,7 @@ class Runner:
         is_first = self.needs_whole_batch or overrun.is_first(records.sequence_numbers)
         budget = self.budget(handler, overrun, is_first=is_first)
         lot = self.open_lot(budget.deadline) if records.keys else None
-        settlement = self.settlement(lot, self._credit, budget)
+        settlement = self.settlement(lot, self._limit_state, budget)
         if not records.keys:
             return Batch(records, settlement, budget)
         invocation = budget.invocation
@@ -202,15 +202,25 @@ class Runner:
 
     def budget(self, handler: Handler, overrun: Overrun, *, is_first: bool) -> Budget:
         name, handlers = name_of(handler), overrun.invocation.handlers
-        if (shared := handlers.get((self._credit, name))) is None:
-            shared = HandlerState(DropLimit(self.policies, self._credit), Blockers(self._credit))
-            handlers[self._credit, name] = shared
+        if (shared := handlers.get((self._limit_state, name))) is None:
+            shared = HandlerState(
+                DropLimit(self.policies, self._limit_state),
+                BlockedDeliveries(self._limit_state.blocked_times),
+            )
+            handlers[self._limit_state, name] = shared
         return Budget(overrun, shared, is_first=is_first)
 
-    def settlement(self, lot: OpenLot | None, credit: Credit, budget: Budget) -> Settlement:
-        drops, blockers = budget.shared.drops, budget.shared.blockers
+    def settlement(
+        self, lot: OpenLot | None, limit_state: LimitState, budget: Budget
+    ) -> Settlement:
+        drops, blocked_deliveries = budget.shared.drops, budget.shared.blocked_deliveries
         return Settlement(
-            self.policies, lot, draw=self.draw, credit=credit, drops=drops, blockers=blockers
+            self.policies,
+            lot,
+            draw=self.draw,
+            limit_state=limit_state,
+            drops=drops,
+            blocked_deliveries=blocked_deliveries,
         )
 
     def bulk_calls(self, suspicion: Suspicion | None = None) -> BulkCalls | None:

@@ -48,7 +48,7 @@ from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.consumer.supervision.watchdog import Slot, Watchdog
 from shardlane.consumer.threads import loop_clock
 from shardlane.handling.calls import Call, bound_to, is_async
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.order_key import KeyFunction
 from shardlane.parking.contract import OwnerCheck
 from shardlane.policy import Policies
@@ -109,14 +109,14 @@ class Run:
         )
         self._slots = [Slot() for _ in range(plan.calls)]
         self._lease_access = LeaseAccess()
-        credit = Credit(self._loop.time)
-        self.parking = self._new_parking(credit)
+        limit_state = LimitState(self._loop.time)
+        self.parking = self._new_parking(limit_state)
         self.failures = Failures(
             self.channel,
             settings.policies,
             self.parking,
             self.counters,
-            credit=credit,
+            limit_state=limit_state,
             draw=environment.random.random,
             drain_s=self._timings.drain_s,
         )
@@ -185,7 +185,7 @@ class Run:
         if not self._timed_out.done():
             self._timed_out.set_result(None)
 
-    def _new_parking(self, credit: Credit) -> ParkingParts | None:
+    def _new_parking(self, limit_state: LimitState) -> ParkingParts | None:
         settings, timeout_s = self._settings, self._settings.handler_timeout_s
         if (lot := settings.policies.lot) is None:
             return None
@@ -211,7 +211,7 @@ class Run:
             client=client,
             channel=self.channel,
             crashes=crashes,
-            credit=credit,
+            credit=limit_state.credit,
             redriver=redriver,
             slots=self._slots,
             timeout_s=timeout_s,

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from shardlane.errors import HandlerTimeout
 from shardlane.handling.calls import is_async
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.state import LimitState
 from shardlane.policy import Park, PartialFailure, Policies
 from shardlane.support.validation import invalid
 
@@ -77,17 +77,19 @@ class DropLimit:
     """Decides whether a record that its policy would drop may be dropped. Threads may share it.
 
     Args:
-        credit: The credit of the process, which limits drops across batches.
+        limit_state: Its credit limits drops across batches.
         window_s: For a consumer without batches. A new batch then begins after each success, and
             after this period. By default, the object's lifetime is one batch.
     """
 
-    def __init__(self, policies: Policies, credit: Credit, window_s: float | None = None) -> None:
+    def __init__(
+        self, policies: Policies, limit_state: LimitState, window_s: float | None = None
+    ) -> None:
         self._policies = policies
-        self._credit = credit
+        self._limit_state = limit_state
         self._window_s = window_s
         self._window_end_s = -math.inf
-        self._successes = credit.successes
+        self._successes = limit_state.history.successes
         self._keys: set[str] = set()
         self._lock = threading.Lock()
 
@@ -104,9 +106,9 @@ class DropLimit:
             self._advance_window()
             max_keys = max(MIN_DROPPED_KEYS, batch_keys * MAX_DROPPED_PERCENT // 100)
             is_full = len(self._keys) >= max_keys and key not in self._keys
-            if is_full and self._credit.successes == self._successes:
+            if is_full and self._limit_state.history.successes == self._successes:
                 return _BROKEN_HANDLER
-            if not self._credit.spend(record_id, outage=False, reversible=False):
+            if not self._limit_state.credit.spend(record_id, outage=False, reversible=False):
                 return _BROKEN_HANDLER
             self._keys.add(key)
             return ""
@@ -114,7 +116,7 @@ class DropLimit:
     def _advance_window(self) -> None:
         if self._window_s is None:
             return
-        now_s, successes = self._credit.now_s(), self._credit.successes
+        now_s, successes = self._limit_state.now_s(), self._limit_state.history.successes
         if successes != self._successes or now_s >= self._window_end_s:
             self._keys.clear()
             self._successes, self._window_end_s = successes, now_s + self._window_s

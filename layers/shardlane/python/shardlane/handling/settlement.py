@@ -8,10 +8,10 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol
 
 from shardlane.errors import BadRecord, ParkingError, ProcessCrashed
-from shardlane.handling.blockers import Blocker, Blockers
-from shardlane.handling.credit import Credit
-from shardlane.handling.parking_limits import Candidate, ParkingLimits, is_unexplained
-from shardlane.handling.parking_limits import record_id as record_id
+from shardlane.handling.limits.max_wait import BlockedDeliveries, BlockingRecord
+from shardlane.handling.limits.parking_limits import Candidate, ParkingLimits, is_unexplained
+from shardlane.handling.limits.parking_limits import record_id as record_id
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import DRAIN_FACTOR, DropLimit
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
@@ -51,11 +51,11 @@ class Settlement:
 
     Args:
         draw: Returns a random number in [0, 1).
-        credit: The credit of the process, which outlives a batch.
+        limit_state: The state of the process, which outlives a batch.
         parked_keys: The keys whose records are parked instead of handled.
         window_s: The period to which the limits per batch apply; by default the whole lifetime.
         drops: A limit to share with other batches of the same delivery.
-        blockers: The same for the count of that delivery.
+        blocked_deliveries: The same for the count of that delivery.
     """
 
     def __init__(
@@ -64,20 +64,25 @@ class Settlement:
         lot: OpenLot | None,
         *,
         draw: Callable[[], float],
-        credit: Credit,
+        limit_state: LimitState,
         parked_keys: KeySet | None = None,
         window_s: float | None = None,
         drops: DropLimit | None = None,
-        blockers: Blockers | None = None,
+        blocked_deliveries: BlockedDeliveries | None = None,
     ) -> None:
         self.policies = policies
         self.lot = lot
         self.draw = draw
-        self.credit = credit
+        self.limit_state = limit_state
         self.parked_keys: KeySet = set[str]() if parked_keys is None else parked_keys
-        self._drops = drops or DropLimit(policies, credit, window_s)
+        self._drops = drops or DropLimit(policies, limit_state, window_s)
         self._lock = threading.Lock()
-        self._limits = ParkingLimits(policies, credit, blockers or Blockers(credit), window_s)
+        self._limits = ParkingLimits(
+            policies,
+            limit_state,
+            blocked_deliveries or BlockedDeliveries(limit_state.blocked_times),
+            window_s,
+        )
         self._found: Lookup | None = None
         self._quotas: dict[ParkedKey, int] = {}
         self.has_replays = False
@@ -141,8 +146,8 @@ class Settlement:
         # A stale count must never lose a record, so it is parked even under a policy that drops.
         error = ProcessCrashed()
         verdict = Verdict(Action.PARK, self.policies.reason(error))
-        blocker = Blocker(record.sequence_number)
-        with self._within_limits(record, error, verdict, blocker) as verdict:
+        blocking_record = BlockingRecord(record.sequence_number)
+        with self._within_limits(record, error, verdict, blocking_record) as verdict:
             if verdict.action is Action.PARK:
                 verdict = self._park(record, verdict, crashes, "", hold_ms, holder)
         # If a limit keeps the record in the stream, it must run again: the cause may be fixed.
@@ -173,11 +178,11 @@ class Settlement:
         hold_ms: float = 0,
         holder: str = "",
         batch_keys: int = 0,
-        blocker: Blocker | None = None,
+        blocking_record: BlockingRecord | None = None,
     ) -> Verdict:
         """Decide on a record after its failed attempt number ``attempts``, and park it if that is
         the verdict. ``last`` means that there is no time for another attempt. ``batch_keys`` is
-        the number of different keys in the batch. ``blocker`` is that of ``Candidate``.
+        the number of different keys in the batch. ``Candidate`` describes ``blocking_record``.
 
         ``hold_ms`` is for a key with an earlier record whose effects are not durable until the
         function returns. It keeps redrives away until the hold, named ``holder``, is released. If
@@ -186,17 +191,17 @@ class Settlement:
         """
         verdict = self.policies.judge(error, attempts, self.draw(), last=last, first=first_error)
         if attempts == 1 and is_unexplained(error, verdict.outage):
-            self.credit.failed(record_id(record))
+            self.limit_state.history.record_failure(record_id(record))
         if verdict.action is Action.RETRY:
             if attempts == 1 and self.policies.is_outage(error):
-                self.credit.retrying(record_id(record))
+                self.limit_state.credit.retrying(record_id(record))
         elif verdict.action is Action.DROP:
             cause = self._drops.objection(record_id(record), record.order_key, error, batch_keys)
             if cause:
                 return _kept(verdict, f"Not dropped: {cause}")._replace(needs_successes=True)
         if verdict.action is not Action.PARK:
             return verdict
-        with self._within_limits(record, error, verdict, blocker) as verdict:
+        with self._within_limits(record, error, verdict, blocking_record) as verdict:
             if verdict.action is not Action.PARK:
                 return verdict
             traceback = self.policies.traceback(error, first_error)
@@ -225,11 +230,15 @@ class Settlement:
 
     @contextmanager
     def _within_limits(
-        self, record: Record, error: Exception, verdict: Verdict, blocker: Blocker | None
+        self,
+        record: Record,
+        error: Exception,
+        verdict: Verdict,
+        blocking_record: BlockingRecord | None,
     ) -> Iterator[Verdict]:
         """Yield the verdict to park, or ``STOP`` if a limit forbids it."""
         assert self.lot is not None  # A policy that parks has a lot.
-        candidate = Candidate(record, error, verdict.outage, blocker)
+        candidate = Candidate(record, error, verdict.outage, blocking_record)
         with self._limits.objection(candidate, self.lot) as cause:
             yield _kept(verdict, f"Not parked: {cause}") if cause else verdict
 

@@ -163,5 +163,5 @@ class Dispatcher:
         failed = {group[index]: error for index, error in part.failed.items()}
         if batch.record_partial_success(group, handled, failed, has_overtaken=part.has_overtaken):
             rejected = (record_id(self._parking.to_park(position)) for position in failed)
-            batch.settlement.credit.accepted_in_part(rejected, len(handled))
+            batch.settlement.limit_state.credit.accepted_in_part(rejected, len(handled))
             self._failures.fail(failed, ran_s)

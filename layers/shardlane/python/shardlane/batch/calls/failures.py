@@ -83,7 +83,7 @@ class Failures:
         error = hung.error()
         attempts = batch.count_attempt(position, error, 0.0, count=hung.timeouts)
         # Each timeout starts a process with new credit, so the hang rules set the pace instead.
-        batch.settlement.credit.prepay(record_id(self.parking.to_park(position)))
+        batch.settlement.limit_state.credit.prepay(record_id(self.parking.to_park(position)))
         verdict = self.parking.judge(position, error, attempts, last=True)
         is_parked_in_outage = verdict.action is Action.PARK and hung.is_outage
         batch.record_hang_verdict(position, is_parked_in_outage=is_parked_in_outage)
@@ -111,7 +111,7 @@ class Failures:
             attempts.count,
             ran_s=ran_s,
             left_s=min(unused_s, budget.last_start_s - batch.clock.monotonic_s()),
-            successes=batch.settlement.credit.successes,
+            successes=batch.settlement.limit_state.history.successes,
         )
 
     def _judge(

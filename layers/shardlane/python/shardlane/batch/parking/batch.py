@@ -11,7 +11,7 @@ from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock
 from shardlane.errors import ParkingError, ProcessCrashed
-from shardlane.handling.blockers import Blocker
+from shardlane.handling.limits.max_wait import BlockingRecord, has_time_to_wait, size_read_s
 from shardlane.handling.settlement import Settlement, is_late
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
@@ -28,12 +28,6 @@ MAX_RECOVERY_TIMEOUTS = 10
 """A hang or bisecting can take this many deliveries before one reaches that record again."""
 DEFAULT_HOLD_MS = 60_000.0
 """How long the function is assumed to keep running when there is no Lambda context."""
-PARKING_S = 0.02
-"""The assumed time to park one key."""
-MAX_SIZE_READ_S = 0.5
-"""Reading the size of the lot is given this long, or a sixth of the timeout if that is less."""
-MAX_WAITING_TIMEOUTS = 18
-"""A batch whose attempts take more timeouts may need the mapping's retries for itself."""
 
 
 def watch_for_crashes(
@@ -140,7 +134,7 @@ class BatchParking:
                 hold_ms=hold_ms,
                 holder=self._holder(record),
                 batch_keys=len(self._first_positions),
-                blocker=self._blocker(position, error),
+                blocking_record=self._blocking_record(position, error),
             )
         except ParkingError as rejection:
             return cannot_park(rejection)
@@ -158,7 +152,7 @@ class BatchParking:
             return False
         return all(each.key != key for each in lot.held)
 
-    def _blocker(self, position: int, error: Exception) -> Blocker | None:
+    def _blocking_record(self, position: int, error: Exception) -> BlockingRecord | None:
         """Return where the shard waits, if it cannot advance without this record.
 
         Normally that is the delivery's first Kinesis record. If the function raises instead of
@@ -170,13 +164,13 @@ class BatchParking:
         start = (batch.source and batch.source.first_number) or invocation.first_number
         if int(records.sequence_numbers[0]) == invocation.lowest_number:
             if position < records.first_end:
-                return Blocker(start, has_time=self._has_time_to_wait(error))
+                return BlockingRecord(start, has_time=self._has_time_to_wait(error))
             # Another worker may still be parking the first record behind its key.
             if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
                 return None
         if budget.shared.unsettled:
             return None
-        return Blocker(start, is_first=False, has_time=self._has_time_to_wait(error))
+        return BlockingRecord(start, is_first=False, has_time=self._has_time_to_wait(error))
 
     def _has_time_to_wait(self, error: Exception) -> bool:
         """A wait adds to the deliveries that the blocking Kinesis record needs. If the function
@@ -185,11 +179,12 @@ class BatchParking:
         now_s, timeout_s = batch.clock.monotonic_s(), batch.budget.invocation.timeout_s
         attempt_s = (now_s - self._started_s) / self._failed_attempts
         has_returned = self._first_replay < self._first_failed
-        blocking = len(records.keys) if has_returned else records.first_end
-        attempts = blocking * batch.policies.of(error).attempts
-        needed_s = attempts * attempt_s + records.first_end * PARKING_S
-        has_retries = needed_s <= MAX_WAITING_TIMEOUTS * timeout_s
-        return has_retries and batch.budget.fits(now_s + min(MAX_SIZE_READ_S, timeout_s / 6))
+        count = len(records.keys) if has_returned else records.first_end
+        attempts = count * batch.policies.of(error).attempts
+        has_retries = has_time_to_wait(
+            attempts_s=attempts * attempt_s, keys=records.first_end, timeout_s=timeout_s
+        )
+        return has_retries and batch.budget.fits(now_s + size_read_s(timeout_s))
 
     def _hold_ms(self, position: int) -> float:
         """How long a redrive of this record could overtake earlier ones that the function has yet

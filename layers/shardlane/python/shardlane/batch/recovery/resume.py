@@ -52,7 +52,7 @@ class Recovery:
             # In a warm process, ``entrypoint`` sees the timeout, which may have been lowered.
             if invocation.in_lambda and (invocation.is_cold or not has_entrypoint):
                 invocation.timeout_s = max(invocation.timeout_s, notebook.figures["timeout_s"])
-            self._settlement.credit.inherit(int(notebook.figures["credit"]))
+            self._settlement.limit_state.credit.inherit(int(notebook.figures["credit"]))
         past = Past(
             is_parked=lambda key: key in self._settlement.parked_keys,
             call_s=notebook.figures.get("call_s", 0.0),
@@ -106,7 +106,7 @@ class Recovery:
         figures = {
             "timeout_s": invocation.timeout_s if invocation.in_lambda else 0.0,
             "call_s": self._budget.longest_call_s or self._notebook.figures.get("call_s", 0.0),
-            "credit": self._settlement.credit.balance,
+            "credit": self._settlement.limit_state.credit.balance,
         }
         self._notebook.save(note, figures, found_at)
 

@@ -9,7 +9,7 @@ from shardlane.batch.plan import DeliveryPlan
 from shardlane.batch.recovery.hangs import Evidence, Facts, HungRecord, Step, facts_of, next_step
 from shardlane.batch.scheduling.canaries import Canaries
 from shardlane.batch.scheduling.results import Results
-from shardlane.handling.credit import MAX_INTERVAL_S
+from shardlane.handling.limits.credit import MAX_INTERVAL_S
 
 
 class Resumed:

@@ -87,7 +87,7 @@ class RedriveBatch(Batch):
         with self._lock:
             if self._successes_at_outage is not None:
                 return False
-            self._successes_at_outage = self.settlement.credit.successes
+            self._successes_at_outage = self.settlement.limit_state.history.successes
             self._bulk.separate(group[:1])
             self._schedule.disband(group)
             self._schedule.put_back(group[0])
@@ -96,7 +96,7 @@ class RedriveBatch(Batch):
     @property
     def outage_continues(self) -> bool:
         """Whether nothing has succeeded since ``try_first_alone``."""
-        return self.settlement.credit.successes == self._successes_at_outage
+        return self.settlement.limit_state.history.successes == self._successes_at_outage
 
     def record_candidates(self, positions: Sequence[int]) -> None:
         with self._lock:
@@ -136,7 +136,7 @@ class RedriveFailures(Failures):
 
     def fail(self, errors: Mapping[int, Exception], ran_s: float) -> None:
         batch, policies = self.batch, self.batch.policies
-        now_s, successes = batch.clock.monotonic_s(), batch.settlement.credit.successes
+        now_s, successes = batch.clock.monotonic_s(), batch.settlement.limit_state.history.successes
         due_s: dict[int, float] = {}  # Records that were rejected together are retried together.
         for position, error in errors.items():
             count = batch.count_attempt(position, error, ran_s).count

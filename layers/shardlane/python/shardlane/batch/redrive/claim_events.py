@@ -15,7 +15,7 @@ from shardlane.record import Record, stream_order
 MAX_EVENT_BYTES = 6_000_000
 """Lambda's payload limit of 6 MB."""
 _MARKER_BYTES = 128
-"""Room for the fields that a replay adds to each entry."""
+"""LotSizeQuota for the fields that a replay adds to each entry."""
 
 Results = dict[int, Exception | None]
 """The error, or None for a success, by index in the claim. Records not started are absent."""

@@ -12,7 +12,7 @@ from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
 from shardlane.batch.redrive.claim_events import Results, events_of
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.state import LimitState
 from shardlane.telemetry import log_recovered
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class ParkedRecords:
             keys = order_keys.check_redriven(records, runner.key, runner.model, lot)
         batch = RedriveBatch(
             records,
-            runner.settlement(None, Credit(runner.clock.monotonic_s), budget),
+            runner.settlement(None, LimitState(runner.clock.monotonic_s), budget),
             budget,
             run.may_start,
             runner.redrive_candidates,

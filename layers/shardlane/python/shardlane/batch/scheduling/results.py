@@ -74,7 +74,7 @@ class Results:
     def count_handled(self, count: int) -> None:
         if count:
             self.has_succeeded = True
-            self.settlement.credit.handled(count)
+            self.settlement.limit_state.record_handled(count)
 
     def count_attempt(self, position: int, error: Exception, ran_s: float, count: int) -> Attempts:
         self.errors[position] = error

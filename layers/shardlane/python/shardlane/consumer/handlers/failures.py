@@ -21,9 +21,9 @@ from shardlane.consumer.parking.parts import ParkingParts
 from shardlane.consumer.parking.timeouts import HOLD_MS
 from shardlane.consumer.stats import Counters
 from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.handling.blockers import Blocker
-from shardlane.handling.credit import Credit
-from shardlane.handling.parking_limits import IS_OUTAGE_ADVICE
+from shardlane.handling.limits.max_wait import BlockingRecord
+from shardlane.handling.limits.parking_limits import IS_OUTAGE_ADVICE
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import OVERTAKEN_WARNING, PartialResult
 from shardlane.handling.settlement import Settlement, record_id
 from shardlane.handling.throttling import ExtraAttempts
@@ -51,7 +51,7 @@ class Failures:
         parking: ParkingParts | None,
         counters: Counters,
         *,
-        credit: Credit,
+        limit_state: LimitState,
         draw: Callable[[], float],
         drain_s: float,
     ) -> None:
@@ -59,7 +59,7 @@ class Failures:
         self.policies = policies
         self._parking = parking
         self._counters = counters
-        self._credit = credit
+        self._limit_state = limit_state
         self._draw = draw
         self._drain_s = drain_s
         self._loop = asyncio.get_running_loop()
@@ -67,13 +67,13 @@ class Failures:
         self._extra_attempts = ExtraAttempts(policies, self._loop.time, _MAX_EXTRA_ATTEMPTS)
         self._has_advised = False
         self._credited = 0
-        """The number of handled records that ``credit`` has been told about."""
+        """The number of handled records that ``limit_state`` has been told about."""
         self._key_counts: dict[ShardProgress, int] = {}
         self._settlement = Settlement(
             policies,
             None,
             draw=draw,
-            credit=credit,
+            limit_state=limit_state,
             parked_keys=set() if parking is None else parking.client.keys,
             window_s=_WINDOW_S,
         )
@@ -168,7 +168,7 @@ class Failures:
         # Releasing thousands of records one by one would block the event loop.
         failed = (call[index] for index in result.failed)
         self._channel.release(*(x for x in failed if x.is_left_behind and not x.shard.is_redrive))
-        self._credit.accepted_in_part(
+        self._limit_state.credit.accepted_in_part(
             (record_id(snapshot(call[index])) for index in result.failed), len(result.handled)
         )
         due_s: _DueTimes = {}
@@ -207,7 +207,7 @@ class Failures:
             delivery.first_error = error
         handled = self._channel.handled
         if handled > self._credited:
-            self._credit.handled(handled - self._credited)
+            self._limit_state.record_handled(handled - self._credited)
             self._credited = handled
         try:
             verdict = self._extra_attempt(delivery, error) or await self._judge(delivery, error)
@@ -238,7 +238,7 @@ class Failures:
             delivery.failures,
             first_error=delivery.first_error,
             batch_keys=self._count_keys(delivery.shard) if drops else 0,
-            blocker=Blocker(number) if is_oldest else None,
+            blocking_record=BlockingRecord(number) if is_oldest else None,
         )
         if self._parking is None:
             return finish()

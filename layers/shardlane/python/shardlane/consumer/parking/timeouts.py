@@ -30,7 +30,7 @@ from shardlane.consumer.parking.redrive import Redriver
 from shardlane.consumer.parking.redrive_lock import RedriveLock
 from shardlane.consumer.supervision.watchdog import Slot, WatchedCall
 from shardlane.errors import ParkingError
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.credit import Credit
 from shardlane.parking.keys import SKEW_MS, key_hash
 from shardlane.parking.lot import OpenLot
 from shardlane.parking.records import new_token

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardlane.clock import Clock
 from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
-from shardlane.handling.credit import Credit
+from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import DropLimit
 from shardlane.handling.throttling import WINDOW_S, ExtraAttempts, is_quick_outage
 from shardlane.parking.events import redrive_event as redrive_event
@@ -96,9 +96,9 @@ class Redrive:
         """Whether the next claim starts even if reading it used up the budget."""
         self._is_over = False
         self._claim_size = 0
-        self._credit = Credit(lambda: self._timer.now_ms() / 1000)
-        self._drop_limit = DropLimit(self.policies, self._credit, window_s=math.inf)
-        self._extra_attempts = ExtraAttempts(self.policies, self._credit.now_s)
+        self._limit_state = LimitState(lambda: self._timer.now_ms() / 1000)
+        self._drop_limit = DropLimit(self.policies, self._limit_state, window_s=math.inf)
+        self._extra_attempts = ExtraAttempts(self.policies, self._limit_state.now_s)
 
     def claim(self) -> list[Record]:
         """Return the next records, each key's together and in order; none when the run is over."""
@@ -235,7 +235,7 @@ class Redrive:
             if index not in results:
                 break
             if (error := results[index]) is None:
-                self._credit.handled(1)
+                self._limit_state.record_handled(1)
             elif not self._drops(hold.page[settled], error):
                 failure = error
                 break
@@ -276,7 +276,7 @@ class Redrive:
             hold.fail(
                 outcome.failure,
                 self._timer.now_ms(),
-                others_succeed=self._credit.successes > 0,
+                others_succeed=self._limit_state.history.successes > 0,
                 is_drain=self.scope.is_drain,
                 is_slow=self.scope.serves_batches and self._timer.has_slow_call,
             )

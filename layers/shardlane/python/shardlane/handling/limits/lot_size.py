@@ -14,7 +14,7 @@ MAX_KEYS_PER_S = 10_000
 """DynamoDB's default quota for a table parks no more. A share ends before the room can be gone."""
 
 
-class Room:
+class LotSizeQuota:
     """The share of one batch or subscription. Several threads may use it."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:

@@ -1,11 +1,4 @@
-"""Decides whether one more key may be parked.
-
-A record stays in the stream if ``max_parked_keys`` or ``max_new_keys`` is reached, or for one of
-two default limits. The first is the ``Credit`` of the process. The second keeps a broken deployment
-from moving the whole stream into the lot, from which it would return slowly: in a long run of
-failures, a process parks no new key once all shards together have parked a large lot since its last
-success. ``blockers`` bounds the wait for both, unless the error is an outage.
-"""
+"""Makes the checks that this package's docstring lists, in that order."""
 
 from __future__ import annotations
 
@@ -17,9 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardlane.errors import BadRecord, HandlerTimeout, ProcessCrashed, StoreUnavailable
-from shardlane.handling.blockers import Blocker, Blockers
-from shardlane.handling.credit import Credit
-from shardlane.handling.room import Room
+from shardlane.handling.limits.lot_size import LotSizeQuota
+from shardlane.handling.limits.max_wait import BlockedDeliveries, BlockingRecord
+from shardlane.handling.limits.state import LimitState
 from shardlane.policy import Park, Policies
 from shardlane.record import Record
 
@@ -55,7 +48,7 @@ class Candidate(NamedTuple):
     record: Record
     error: Exception
     is_outage: bool
-    blocker: Blocker | None
+    blocking_record: BlockingRecord | None
     """None if parking this record would not advance its shard."""
 
 
@@ -67,25 +60,29 @@ class ParkingLimits:
     """
 
     def __init__(
-        self, policies: Policies, credit: Credit, blockers: Blockers, window_s: float | None
+        self,
+        policies: Policies,
+        state: LimitState,
+        blocked_deliveries: BlockedDeliveries,
+        window_s: float | None,
     ) -> None:
         self._max_parked = policies.lot.max_parked_keys if policies.lot is not None else None
         self._max_new = policies.max_new_keys
-        self._credit = credit
+        self._state = state
         self._lock = threading.Lock()
         self._window_s = math.inf if window_s is None else window_s
         self._window_end_s = -math.inf
         self._new_keys: set[str] = set()
-        self._below_max = Room(credit.now_s)
-        self._below_large = Room(credit.now_s)
-        self._blockers = blockers
+        self._below_max = LotSizeQuota(state.now_s)
+        self._below_large = LotSizeQuota(state.now_s)
+        self._blocked_deliveries = blocked_deliveries
         is_serial = self._max_parked is not None and window_s is None
         self._turn: AbstractContextManager[object] = (
             threading.Lock() if is_serial else nullcontext()
         )
         """A batch parks one new key at a time, so it can exceed ``max_parked_keys`` by only one.
         A subscription does not, because its healthy records would wait for the same threads."""
-        self._successes = credit.successes
+        self._successes = state.history.successes
         self._error_classes: set[type] = set()
         """The errors since the last success."""
         self.unrecognized_class = ""
@@ -98,7 +95,7 @@ class ParkingLimits:
         This may block on the table.
         """
         self._note_error(candidate.error)
-        reserved: list[Room] = []
+        reserved: list[LotSizeQuota] = []
         is_admitted = False
         with self._turn:
             try:
@@ -107,10 +104,12 @@ class ParkingLimits:
                 is_admitted = not cause
                 yield cause
             finally:
-                for room in reserved:
-                    room.release(is_used=is_admitted)
+                for quota in reserved:
+                    quota.release(is_used=is_admitted)
 
-    def _explicit_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
+    def _explicit_objection(
+        self, candidate: Candidate, lot: OpenLot, reserved: list[LotSizeQuota]
+    ) -> str:
         max_parked, max_new = self._max_parked, self._max_new
         if max_parked is not None:
             if not self._below_max.reserve(lambda: max_parked - lot.count_keys(max_parked)):
@@ -120,49 +119,59 @@ class ParkingLimits:
             return f"max_new_keys={max_new} is reached"
         return ""
 
-    def _bounded_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
+    def _bounded_objection(
+        self, candidate: Candidate, lot: OpenLot, reserved: list[LotSizeQuota]
+    ) -> str:
         """Apply the default limits, unless they have blocked the shard for long enough."""
-        record, blockers = candidate.record, self._blockers
-        blocker = None if candidate.is_outage else candidate.blocker
-        if blocker and blockers.has_waited(record, blocker):
+        record, deliveries = candidate.record, self._blocked_deliveries
+        blocking_record = None if candidate.is_outage else candidate.blocking_record
+        if blocking_record and deliveries.has_waited(record, blocking_record):
             return ""
         try:
             cause = self._default_objection(candidate, lot, reserved)
         except StoreUnavailable:
             cause = _UNKNOWN_SIZE
-        if cause and blocker:
-            blockers.count_refusal(record, blocker, lot)
-            if blockers.has_waited(record, blocker):
+        if cause and blocking_record:
+            deliveries.count_refusal(record, blocking_record, lot)
+            if deliveries.has_waited(record, blocking_record):
                 return ""
         return cause and self._slow_down(candidate, cause)
 
-    def _default_objection(self, candidate: Candidate, lot: OpenLot, reserved: list[Room]) -> str:
+    def _default_objection(
+        self, candidate: Candidate, lot: OpenLot, reserved: list[LotSizeQuota]
+    ) -> str:
         if self._max_new is not None and not candidate.is_outage:
             return ""  # The explicit limit alone sets the pace for bad records.
         if (since_ms := self._counts_since_ms(candidate, lot)) is not None:
-            room = self._below_large
-            if not room.reserve(partial(_room_below_large, lot, since_ms)):
+            quota = self._below_large
+            if not quota.reserve(partial(_room_below_large, lot, since_ms)):
                 return _LARGE_LOT
-            reserved.append(room)
+            reserved.append(quota)
         id_, is_outage = record_id(candidate.record), candidate.is_outage
-        return "" if self._credit.spend(id_, outage=is_outage, reversible=True) else _TOO_MANY_FAIL
+        return (
+            ""
+            if self._state.credit.spend(id_, outage=is_outage, reversible=True)
+            else _TOO_MANY_FAIL
+        )
 
     def _counts_since_ms(self, candidate: Candidate, lot: OpenLot) -> float | None:
         """Return the time from which parked keys count as a large lot, or None if none do."""
-        credit, (record, error, is_outage, blocker) = self._credit, candidate
-        if not (credit.is_in_long_run and is_unexplained(error, is_outage)):
+        state, (record, error, is_outage, blocking_record) = self._state, candidate
+        if not (state.history.is_in_long_run and is_unexplained(error, is_outage)):
             return None
-        if credit.is_prepaid(record_id(record)) or (blocker and not blocker.has_time):
+        if state.credit.is_prepaid(record_id(record)) or (
+            blocking_record and not blocking_record.has_time
+        ):
             return None
         now_ms = lot.clock.wall_ms()
         if (age_ms := _age_ms(record, now_ms)) >= MAX_BLOCKED_AGE_MS:
             return None
-        since_success_ms = 1000 * (credit.now_s() - credit.succeeded_s)
+        since_success_ms = 1000 * (state.now_s() - state.history.succeeded_s)
         return now_ms - min(since_success_ms, max(0.0, age_ms) + RECENT_MS)
 
     def _admits_new_key(self, key: str, limit: int) -> bool:
         with self._lock:
-            if (now_s := self._credit.now_s()) >= self._window_end_s:
+            if (now_s := self._state.now_s()) >= self._window_end_s:
                 self._new_keys.clear()
                 self._window_end_s = now_s + self._window_s
             if len(self._new_keys) < limit:
@@ -171,9 +180,11 @@ class ParkingLimits:
 
     def _note_error(self, error: Exception) -> None:
         with self._lock:
-            if self._successes != self._credit.successes:
-                self._successes, self._error_classes = self._credit.successes, set()
-                self._below_large = Room(self._credit.now_s)  # The count starts at a success.
+            if self._successes != self._state.history.successes:
+                self._successes, self._error_classes = self._state.history.successes, set()
+                self._below_large = LotSizeQuota(
+                    self._state.now_s
+                )  # The count starts at a success.
             self._error_classes.add(type(error))
 
     def _slow_down(self, candidate: Candidate, cause: str) -> str:

@@ -8,12 +8,10 @@ key. Dropping cannot be undone and never uses that credit.
 
 from __future__ import annotations
 
-import math
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable
 from itertools import islice
-from typing import Any
 
 SUCCESS = 100
 """What one handled record earns, and what one failure costs if it looks like an outage."""
@@ -22,22 +20,19 @@ MAX_BALANCE = 5 * SUCCESS
 FIRST_INTERVAL_S = 10.0
 MAX_INTERVAL_S = 90.0
 """Two execution environments that alternate on one shard still park under 100 keys per hour."""
-MAX_SHORT_RUN = 10
-"""This many bad records in a row do not suggest that the handler is broken."""
 MAX_TRACKED_RECORDS = 10_000
 
 
 class Credit:
-    """The credit of one processor or subscription. Several threads may share it."""
+    """The credit of one processor or subscription. Several threads may share it.
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        self.now_s = now_s
-        self._lock = threading.Lock()
-        self.successes = 0
-        """The number of records that this process has handled."""
-        self.succeeded_s = -math.inf
-        """When it last handled one."""
-        self._failing: set[Hashable] = set()
+    Args:
+        lock: The lock of the ``LimitState`` that owns this credit.
+    """
+
+    def __init__(self, now_s: Callable[[], float], lock: threading.Lock) -> None:
+        self._now_s, self._lock = now_s, lock
+        self._has_earned = False
         self._earned = SUCCESS
         self._granted = 0
         """Credit that came from time."""
@@ -45,45 +40,16 @@ class Credit:
         self._next_grant_s: float | None = None
         self._retrying: OrderedDict[Hashable, None] = OrderedDict()
         self._prepaid: OrderedDict[Hashable, None] = OrderedDict()
-        self._blocked_since_s: OrderedDict[Hashable, float] = OrderedDict()
 
-    def handled(self, count: int) -> None:
-        """Add the credit for records that were handled since the last call."""
-        if count <= 0:
-            return
-        with self._lock:
-            self.successes += count
-            self.succeeded_s = self.now_s()
-            self._failing.clear()
-            if self._earned < MAX_BALANCE:
-                self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
-            self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
-            while count and self._retrying:
-                _remember(self._prepaid, self._retrying.popitem()[0])
-                count -= 1
-
-    def failed(self, record_id: Hashable) -> None:
-        """Note a record's first failure, if a broken handler could have caused it."""
-        with self._lock:
-            if len(self._failing) <= MAX_SHORT_RUN:
-                self._failing.add(record_id)
-
-    @property
-    def is_in_long_run(self) -> bool:
-        """Whether more than ``MAX_SHORT_RUN`` records have failed that way since a success."""
-        return len(self._failing) > MAX_SHORT_RUN
-
-    def note_blocked(self, place: Hashable) -> None:
-        """Note that a limit on parking blocks a shard at this place."""
-        with self._lock:
-            if place not in self._blocked_since_s:
-                _remember(self._blocked_since_s, place, self.now_s())
-
-    def blocked_s(self, place: Hashable) -> float:
-        """Return the time since this process first noted that."""
-        with self._lock:
-            since_s = self._blocked_since_s.get(place)
-        return 0.0 if since_s is None else self.now_s() - since_s
+    def earn(self, count: int) -> None:
+        """Add the credit for ``count`` handled records. The caller holds the lock."""
+        self._has_earned = True
+        if self._earned < MAX_BALANCE:
+            self._earned = min(MAX_BALANCE, self._earned + count * SUCCESS)
+        self._interval_s, self._next_grant_s = FIRST_INTERVAL_S, None
+        while count and self._retrying:
+            _remember(self._prepaid, self._retrying.popitem()[0])
+            count -= 1
 
     def retrying(self, record_id: Hashable) -> None:
         """Note the first outage-like failure of a record that will be attempted again.
@@ -117,7 +83,7 @@ class Credit:
     def inherit(self, balance: int) -> None:
         """Continue with the balance of a process that ended, unless this one has earned its own."""
         with self._lock:
-            if not self.successes and balance < self._earned:
+            if not self._has_earned and balance < self._earned:
                 self._earned = balance
 
     def is_short(self, *, outage: bool) -> bool:
@@ -132,7 +98,7 @@ class Credit:
             if record_id in self._prepaid:
                 del self._prepaid[record_id]
                 return True
-            now_s = self.now_s()
+            now_s = self._now_s()
             if self._next_grant_s is None:
                 self._next_grant_s = now_s + self._interval_s
             if self._earned >= cost:
@@ -150,7 +116,7 @@ class Credit:
             return True
 
 
-def _remember(records: OrderedDict[Any, Any], record_id: Hashable, value: object = None) -> None:
-    records[record_id] = value
+def _remember(records: OrderedDict[Hashable, None], record_id: Hashable) -> None:
+    records[record_id] = None
     if len(records) > MAX_TRACKED_RECORDS:
         records.popitem(last=False)

@@ -1,0 +1,21 @@
+"""The limits that decide whether one more key may be parked.
+
+A record that a limit refuses stays in the stream and blocks its shard. ``ParkingLimits.objection``
+makes these checks, in this order:
+
+1. ``max_parked_keys``, if it is set (``lot_size``). Without it, a broken tenant on a large stream
+   could park so many keys that reading the lot throttles every shard.
+2. ``max_new_keys``, if it is set. It keeps a burst of failures from filling the lot faster than the
+   team accepts. For an error that is not an outage, it replaces the remaining checks.
+3. The maximum wait (``max_wait``). A record that has blocked its shard for long enough skips the
+   remaining checks, unless its error is an outage. Otherwise those checks could use up the
+   mapping's retries, and Lambda would discard the batch.
+4. A large lot (``lot_size``), during a long run of failures (``history``). Without it, a broken
+   deployment would move the whole stream into the lot, from which records return slowly.
+5. The credit of the process (``credit``). Without it, an outage would park every key, although the
+   stream is the better place for records to wait.
+
+``LimitState`` holds what the checks remember between batches. Before a Lambda batch stops at a
+refused record, it tries a record of another key (``batch/scheduling/canaries.py``), because a
+success lifts checks 4 and 5.
+"""

@@ -1,0 +1,126 @@
+"""Bounds the time for which a default limit on parking can block a shard.
+
+Lambda discards a batch that has used up its retries, and it promises neither a delay between them
+nor the same process. The refused deliveries are therefore counted in the parking table.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import TYPE_CHECKING, NamedTuple
+
+from shardlane.errors import BadRecord
+from shardlane.handling.limits.credit import MAX_TRACKED_RECORDS
+from shardlane.record import Record
+
+if TYPE_CHECKING:
+    from shardlane.parking.lot import OpenLot
+
+
+class Wait(NamedTuple):
+    """A wait ends when either of these is reached."""
+
+    deliveries: int
+    """Counted across processes."""
+    seconds: float
+    """Measured in one process. The worker has no deliveries, so only this applies to it."""
+
+
+FIRST_WAIT = Wait(16, 60.0)
+"""For the first Kinesis record. Bisecting 100 records already takes seven deliveries."""
+REPEATED_WAIT = Wait(24, math.inf)
+"""For the rest of a batch that returns although its first record is settled."""
+PARKING_S = 0.02
+"""The assumed time to park one key."""
+MAX_SIZE_READ_S = 0.5
+"""Reading the size of the lot is given this long, or a sixth of the timeout if that is less."""
+MAX_WAITING_TIMEOUTS = 18
+"""A batch whose attempts take more timeouts may need the mapping's retries for itself."""
+
+
+def has_time_to_wait(*, attempts_s: float, keys: int, timeout_s: float) -> bool:
+    """Return whether the mapping's retries leave room for a wait, in addition to the deliveries
+    that make attempts for ``attempts_s`` and park ``keys`` keys."""
+    return attempts_s + keys * PARKING_S <= MAX_WAITING_TIMEOUTS * timeout_s
+
+
+def size_read_s(timeout_s: float) -> float:
+    """Return the time that a record needs to read the size of the lot before it can wait."""
+    return min(MAX_SIZE_READ_S, timeout_s / 6)
+
+
+class BlockingRecord(NamedTuple):
+    """Describes a record without which its shard cannot advance."""
+
+    start: str
+    """The sequence number that identifies every delivery until the shard advances."""
+    is_first: bool = True
+    """Whether the record is, or is a part of, the delivery's first Kinesis record."""
+    has_time: bool = True
+    """Whether the timeout and the mapping's retries leave room to wait for a large lot."""
+
+
+class BlockedTimes:
+    """When this process first saw each shard blocked. Several threads may share it."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._lock = threading.Lock()
+        self._since_s: OrderedDict[Hashable, float] = OrderedDict()
+
+    def note(self, place: Hashable) -> None:
+        """Note that a limit on parking blocks a shard at this place."""
+        with self._lock:
+            if place not in self._since_s:
+                self._since_s[place] = self._now_s()
+                if len(self._since_s) > MAX_TRACKED_RECORDS:
+                    self._since_s.popitem(last=False)
+
+    def elapsed_s(self, place: Hashable) -> float:
+        """Return the time since that was first noted."""
+        with self._lock:
+            since_s = self._since_s.get(place)
+        return 0.0 if since_s is None else self._now_s() - since_s
+
+
+class BlockedDeliveries:
+    """The waits that one delivery or subscription has seen. Threads that race shorten a wait."""
+
+    def __init__(self, times: BlockedTimes) -> None:
+        self._times = times
+        self._counts: dict[str, tuple[str, int]] = {}
+        """Where each shard was last blocked, and for how many deliveries."""
+
+    def count_refusal(self, record: Record, blocking_record: BlockingRecord, lot: OpenLot) -> None:
+        """Count this delivery, unless that was done already. This may block on the table."""
+        shard = _shard_of(record)
+        self._times.note((shard, blocking_record.start))
+        if not (
+            self._deliveries(shard, blocking_record) or self.has_waited(record, blocking_record)
+        ):
+            self._counts[shard] = (
+                blocking_record.start,
+                lot.count_refusal(shard, blocking_record.start),
+            )
+
+    def has_waited(self, record: Record, blocking_record: BlockingRecord) -> bool:
+        """Return whether the record must be parked in spite of the default limits."""
+        shard, wait = _shard_of(record), FIRST_WAIT if blocking_record.is_first else REPEATED_WAIT
+        return (
+            self._deliveries(shard, blocking_record) >= wait.deliveries
+            or self._times.elapsed_s((shard, blocking_record.start)) >= wait.seconds
+        )
+
+    def _deliveries(self, shard: str, blocking_record: BlockingRecord) -> int:
+        start, deliveries = self._counts.get(shard, ("", 0))
+        return deliveries if start == blocking_record.start else 0
+
+
+def _shard_of(record: Record) -> str:
+    try:
+        return f"{record.stream}/{record.shard_id}"
+    except BadRecord:  # The function has removed these fields from the event.
+        return ""

@@ -1,0 +1,36 @@
+"""What the limits on parking and dropping remember between batches."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from shardlane.handling.limits.credit import Credit
+from shardlane.handling.limits.history import HandlerHistory
+from shardlane.handling.limits.max_wait import BlockedTimes
+
+
+class LimitState:
+    """The state of one processor, subscription or redrive run. Several threads may share it.
+
+    A success changes the history and the credit together, so they share one lock.
+    """
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self.now_s = now_s
+        self._lock = threading.Lock()
+        self.history = HandlerHistory(now_s, self._lock)
+        self.credit = Credit(now_s, self._lock)
+        self.blocked_times = BlockedTimes(now_s)
+
+    def record_handled(self, count: int) -> None:
+        """Count the records that were handled since the last call."""
+        if count <= 0:
+            return
+        with self._lock:
+            self.history.add_successes(count)
+            self.credit.earn(count)
+
+    def needs_success(self, *, outage: bool) -> bool:
+        """Return whether another key's success could end the refusal of such a failure."""
+        return self.credit.is_short(outage=outage) or self.history.is_in_long_run
