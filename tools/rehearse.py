@@ -156,7 +156,7 @@ def verification(folder: Path) -> None:
         names = {each.name for each in stack.metrics()}
         check("dashboards and alarms are read", {"IncomingBytes", "ParkedKeys"} <= names, True)
         response = invoke(f"{stack.name}-{PARK}", redrive_event())
-        check("the probe redrives its lot", response["shardlane"]["redrive"]["error"], "")
+        check("its function redrives its lot", response["shardlane"]["redrive"]["error"], "")
     finally:
         stack.destroy()
     check("no leftover is listed", stack.leftovers, [])

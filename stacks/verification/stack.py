@@ -1,4 +1,4 @@
-"""One stream with several consumers that run the probe function. Nothing in it is retained."""
+"""One stream whose consumers run the verification function. Nothing in it is retained."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class VerificationStack(Stack):
         consumer = KeyedConsumer(
             self,
             f"{label}Consumer",
-            function=self._function(label, "probe", *size, LABEL=label),
+            function=self._function(label, "verification", *size, LABEL=label),
             source=source,
             consumer=self._lot.part(name),
             mapping=MappingProps(

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from shardlane_lab.verify.plan import Plan
 
 Event = dict[str, Any]
-"""A log line of ``functions/probe``."""
+"""A log line of ``functions/verification``."""
 
 
 class Sent(NamedTuple):
@@ -28,7 +28,7 @@ class Transition(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Delivery:
-    """One invocation of the probe."""
+    """One invocation of the verification function."""
 
     request: str
     started_ns: int

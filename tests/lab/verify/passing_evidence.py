@@ -23,8 +23,8 @@ BAD, HANG, CRASH, OUTAGE, DISCARDED = 0, 9, 21, 30, 35
 SLOW = range(18)
 
 
-class Probe:
-    """Writes the lines of ``functions/probe`` into one consumer's log."""
+class FunctionLog:
+    """Writes the lines of ``functions/verification`` into one consumer's log."""
 
     def __init__(self, evidence, label, numbers=None):
         self.lines, self._numbers = evidence.lines[label], numbers or count(1)
@@ -70,14 +70,14 @@ def passing_evidence():
     found.sent[OUTAGE].faults[PARK_FAN_OUT] = "outage"
     found.sent[DISCARDED].faults.update(dict.fromkeys(STOPPING, "bad"))
 
-    park = Probe(found, PARK)
+    park = FunctionLog(found, PARK)
     park.invoke(range(SENT), ending="hang")
     park.invoke([HANG], ending="hang", notes=1)
     park.invoke([CRASH], ending="crash", notes=1)
     park.park_and_redrive(HANG, CRASH)
     found.parked[PARK] = {f"key-{HANG}": "HandlerTimeout", f"key-{CRASH}": "ProcessCrashed"}
 
-    fan_out = Probe(found, PARK_FAN_OUT)
+    fan_out = FunctionLog(found, PARK_FAN_OUT)
     fan_out.invoke([], source="schedule")
     fan_out.park_and_redrive(BAD, OUTAGE)
     found.parked[PARK_FAN_OUT] = {f"key-{BAD}": "ValueError", f"key-{OUTAGE}": "Outage"}
@@ -85,7 +85,7 @@ def passing_evidence():
 
     found.sent_while_disabled = [SENT]
     for label in STOPPING:
-        stop = Probe(found, label)
+        stop = FunctionLog(found, label)
         for seq in SLOW[::3]:
             stop.invoke(range(seq, SENT), reported=seq)
         stop.invoke(range(SENT), [seq for seq in range(SENT) if seq != DISCARDED])

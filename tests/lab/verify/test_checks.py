@@ -8,7 +8,7 @@ from shardlane_lab.verify.checks import ASSUMPTIONS
 from shardlane_lab.verify.evidence import Transition
 from shardlane_lab.verify.plan import KEYS, PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT
 from shardlane_lab.verify.report import NOT_CHECKED, PARTLY_CHECKED, PASSED, report, statuses
-from tests.lab.verify.passing_evidence import CRASH, OUTAGE, SENT, Probe, passing_evidence
+from tests.lab.verify.passing_evidence import CRASH, OUTAGE, SENT, FunctionLog, passing_evidence
 from tests.lab.verify.runs import failed
 
 
@@ -22,7 +22,7 @@ def is_success(event, seq):
 
 
 def edit(evidence, label, change):
-    """Replaces each of the probe's events, or removes it if ``change`` returns None."""
+    """Replaces each of the function's events, or removes it if ``change`` returns None."""
     others = [each for each in evidence.lines[label] if not each.startswith('{"probe"')]
     changed = filter(None, map(change, evidence.events(label)))
     evidence.lines[label] = [*others, *map(json.dumps, changed)]
@@ -180,9 +180,9 @@ def test_a_note_that_misses_the_table_is_reported_but_is_no_failure(evidence):
 def test_the_report_has_the_longest_delay_before_a_retry(evidence):
     # Each invocation has a request ID, a start and an end. The last gap follows a success.
     seconds = (1, 1, 2, 2, 4, 5, 3, 13, 14, 4, 99, 100)
-    probe = Probe(evidence, PARK_FAN_OUT, numbers=(each * 10**9 for each in seconds))
+    log = FunctionLog(evidence, PARK_FAN_OUT, numbers=(each * 10**9 for each in seconds))
     for reported in (OUTAGE, OUTAGE, None, None):
-        probe.invoke([OUTAGE], reported=reported)
+        log.invoke([OUTAGE], reported=reported)
     assert "the longest delay before a retry was 8.0 s" in " ".join(
         report("", evidence, [], "").split()
     )

@@ -169,7 +169,7 @@ def test_a_process_waits_only_for_the_first_record_that_looks_like_an_outage():
     assert reported(function(second, Context())) is None
     assert app.parked() == {"k5": 1, "k14": 1}
 
-    # In an outage, the probe fails too, and its record is not blamed.
+    # In an outage, the solo call fails too, and its record is not blamed.
     table.bad, table.calls = set(range(16, 24)), []
     third = event_from([(f"k{n}", {"n": n}) for n in range(16, 24)], 16)
     assert reported(function(third, Context())) == 16
@@ -191,7 +191,7 @@ def test_a_process_finds_oversized_calls_although_others_receive_the_repeated_ba
     assert results == [0, 8, 16, 24, 32, None, None]
 
 
-def test_a_probe_does_not_wait_behind_a_throttled_record_of_its_own_call():
+def test_a_solo_call_does_not_wait_behind_a_throttled_record_of_its_own_call():
     app = Deployment(policy=FailurePolicy.park, bulk_size=4, draw=lambda: 0.9)
     table = Table([2], TimeoutError)
     throttled = PartialFailure(dict.fromkeys(range(4), ConnectionError()))
@@ -219,7 +219,7 @@ def test_a_probe_does_not_wait_behind_a_throttled_record_of_its_own_call():
 
 @pytest.mark.parametrize("policy", ["stop", "drop", "park"])
 @pytest.mark.parametrize(("workers", "is_async"), [(1, False), (4, False), (4, True)])
-def test_probes_keep_the_order_of_each_key(policy, workers, is_async):
+def test_solo_calls_keep_the_order_of_each_key(policy, workers, is_async):
     for seed in range(6):
         rng = random.Random(seed)
         keys = rng.choices("abcdefghijkl"[: rng.randint(1, 12)], k=120)

@@ -45,7 +45,7 @@ def test_the_shard_advances_within_ten_retries_despite_slow_calls_and_defects(se
     assert played.breaches == (), str(demanding(seed))
 
 
-def test_a_probe_that_does_not_fit_does_not_keep_a_suspect_from_running():
+def test_a_canary_that_does_not_fit_does_not_keep_a_suspect_from_running():
     assert play(demanding(5392)).breaches == ()
 
 

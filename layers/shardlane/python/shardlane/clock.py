@@ -42,7 +42,7 @@ def epoch_ms(clock: Clock) -> float:
     return clock.wall_ms() + (clock.skipped_s * 1000 if isinstance(clock, SystemClock) else 0.0)
 
 
-LEAST_MARGIN_MS, MOST_MARGIN_MS = 500.0, 5_000.0
+MIN_MARGIN_MS, MAX_MARGIN_MS = 500.0, 5_000.0
 """The default margin is a tenth of the invocation's time within these: room for a parking write
 and for the runtime to send the answer."""
 
@@ -100,7 +100,7 @@ def deadline_of(context: Any, margin_ms: float | None, now_s: float) -> Deadline
     if left_ms is None:
         return Deadline(now_s, math.inf, math.inf, math.inf)
     if margin_ms is None:
-        margin_ms = min(MOST_MARGIN_MS, max(LEAST_MARGIN_MS, left_ms / 10))
+        margin_ms = min(MAX_MARGIN_MS, max(MIN_MARGIN_MS, left_ms / 10))
     margin_ms = min(margin_ms, left_ms / 2)
     end_s, margin_s = now_s + left_ms / 1000, margin_ms / 1000
     return Deadline(now_s, end_s - margin_s, end_s - margin_s / 2, end_s - margin_s / 4, end_s)

@@ -189,9 +189,9 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
     def __call__(
         self, records: Iterable[RawRecord], handler: Handler, lambda_context: Any = None
     ) -> Self:
-        invocation = self._local.begin()
-        invocation.records, invocation.handler = list(records), handler
-        invocation.lambda_context = lambda_context
+        processed = self._local.begin()
+        processed.records, processed.handler = list(records), handler
+        processed.lambda_context = lambda_context
         return self
 
     def process(self) -> list[tuple[Any, ...]]:
@@ -206,27 +206,27 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             ParkingError: The parking table or its permissions are missing, or a redrive request is
                 invalid or addressed to another consumer.
         """
-        invocation = self._local.invocation
-        if invocation.records is None:
+        processed = self._local.processed
+        if processed.records is None:
             raise ShardlaneError("there is no batch to process: use process_partial_response")
-        self._advice.check_handler(invocation.handler)
-        call = self._entrypoint.call_of(invocation.records)
-        if call is not None and invocation.lambda_context is None:
-            invocation.lambda_context = call.context
-        entries, context = invocation.records, invocation.lambda_context
+        self._advice.check_handler(processed.handler)
+        call = self._entrypoint.call_of(processed.records)
+        if call is not None and processed.lambda_context is None:
+            processed.lambda_context = call.context
+        entries, context = processed.records, processed.lambda_context
         if call is not None and call.replay is not None:
             self._parked_records().process_replay(entries, call.replay, call.source)
         elif asks_for_redrive(entries):
             response = self._redrives.on_request(entries, context, self._process_claim)
-            invocation.outcome, invocation.batch_response = _NO_BATCH, response
+            processed.outcome, processed.batch_response = _NO_BATCH, response
         elif call is not None:
             self._process_in_call(entries, call)
         else:
             batch = self._process_batch(entries, None)
-            if invocation.is_settled:
+            if processed.is_settled:
                 started_s = batch.deadline.start_s
                 self._redrives.after_batch(batch, context, self._process_claim, started_s)
-        return invocation.results
+        return processed.results
 
     def async_process(self) -> list[tuple[Any, ...]]:
         """The same as ``process``, but also awaits what a synchronous callable returns."""
@@ -247,12 +247,12 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
     @property
     def outcome(self) -> BatchOutcome:
         """The outcome of the batch that this thread processed last."""
-        invocation = self._local.invocation
-        if invocation.records is None:
+        processed = self._local.processed
+        if processed.records is None:
             raise ShardlaneError("there is no batch: use process_partial_response")
-        if invocation.outcome is None:
+        if processed.outcome is None:
             raise ShardlaneError("the batch has not been processed yet: call process() first")
-        return invocation.outcome
+        return processed.outcome
 
     @property
     def lot(self) -> ParkingLot | None:
@@ -267,26 +267,26 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
     def _process_in_call(self, entries: list[RawRecord], call: FunctionCall) -> None:
         """Report the batch to ``entrypoint`` even after an error, which the function may catch."""
-        invocation = self._local.invocation
-        call.processed.append(invocation)
+        processed = self._local.processed
+        call.processed.append(processed)
         try:
             self._process_batch(entries, call.source)
         except BadEvent:  # The function may go on to treat these as records of another service.
-            call.processed.remove(invocation)
+            call.processed.remove(processed)
             raise
         finally:
             call.source.is_partly_processed = True
 
     def _process_batch(self, entries: list[RawRecord], source: SourceEvent | None) -> Batch:
-        invocation, clock = self._local.invocation, self._runner.clock
-        handler, context = invocation.handler, invocation.lambda_context
+        processed, clock = self._local.processed, self._runner.clock
+        handler, context = processed.handler, processed.lambda_context
         batch = self._runner.run_batch(entries, handler, context, source)
-        outcome = invocation.set_outcome(batch)
+        outcome = processed.set_outcome(batch)
         if source is not None:
             source.add_batch(batch.records.keys, batch.settlement.parked_keys)
         first = outcome.first_unsettled
         failures = [] if first is None else [{"itemIdentifier": batch.records.identifier(first)}]
-        invocation.batch_response = {"batchItemFailures": failures}
+        processed.batch_response = {"batchItemFailures": failures}
         warns = self._advice.warns_of_time(batch, outcome)
         log_outcome(self._failure_logger, outcome, log_keys=self._log_keys, warns_of_time=warns)
         self._advice.check_errors(batch)
@@ -296,10 +296,10 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             self.metrics.tell(outcome, wall_ms=clock.wall_ms(), now_s=clock.monotonic_s())
             if batch.measures_latency:
                 self.metrics.write_latencies(batch.latencies_ms(), clock.wall_ms())
-        invocation.add(batch, outcome, self)
+        processed.add(batch, outcome, self)
         batch.forget_errors()
         if self.raise_on_entire_batch_failure and outcome.failed:
-            invocation.raise_if_nothing_settled(outcome)
+            processed.raise_if_nothing_settled(outcome)
         return batch
 
     # --- records from the parking lot -----------------------------------------------------------
@@ -307,7 +307,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
     def _parked_records(self) -> ParkedRecords:
         from shardlane.batch.redrive.parked_records import ParkedRecords
 
-        return ParkedRecords(self._runner, self._local.invocation, self, self._redrives.batch_size)
+        return ParkedRecords(self._runner, self._local.processed, self, self._redrives.batch_size)
 
     def _process_claim(self, claimed: list[Record], run: Redrive) -> Results:
         return self._parked_records().process_claim(claimed, run)
@@ -327,7 +327,21 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
         raise TypeError("a KeyedBatchProcessor handles a batch as a whole: call process()")
 
 
-_NO_BATCH = BatchOutcome(0, 0, 0, 0, (), 0, 0, (), None, False, None, None, None)
+_NO_BATCH = BatchOutcome(
+    received=0,
+    handled=0,
+    dropped=0,
+    parked=0,
+    unsettled_positions=(),
+    failed=0,
+    retries=0,
+    first_failures=(),
+    blocked=None,
+    too_many_fail=False,
+    parked_keys=None,
+    oldest_parked_ms=None,
+    first_unsettled=None,
+)
 """The outcome of a redrive request, which contains no records from the stream."""
 
 

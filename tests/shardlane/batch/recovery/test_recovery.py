@@ -313,7 +313,7 @@ def test_redrives_of_a_bulk_handler_narrow_a_failure_to_its_record(deploy, error
         assert {*function.committed, *parked} == set(range(30))
 
 
-def test_a_healthy_suspect_runs_before_a_hung_probe_is_repeated(deploy):
+def test_a_healthy_suspect_runs_before_a_hung_canary_is_repeated(deploy):
     function = deploy(lambda n: HANG if n == 1 or function.now_s < 30 else 0, drop)
     assert function.deliver(rows(2), 3) == [TIMEOUT, TIMEOUT, 1]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.calls.executors import run_on_loop
-from shardlane.batch.calls.failures import Failures
-from shardlane.batch.deadline.budget import Budget
-from shardlane.batch.deadline.overrun import Interrupt
+from shardlane.batch.calls.failures import BatchFailures
+from shardlane.batch.deadline.budget import TimeBudget
+from shardlane.batch.deadline.strategies import Interrupt
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.invocation import HandlerState, Invocation
 from shardlane.batch.parking.batch import BatchParking
@@ -39,14 +39,14 @@ async def process_on_running_loop(
     Calls are cancelled at the deadline, and nothing is remembered for the next delivery.
     """
     policies, limit_state = Policies(FailurePolicy.stop()), LimitState(clock.monotonic_s)
-    overrun = Interrupt(clock, deadline_of(context, None, clock.monotonic_s()), Invocation())
-    budget = Budget(
-        overrun,
+    strategy = Interrupt(clock, deadline_of(context, None, clock.monotonic_s()), Invocation())
+    budget = TimeBudget(
+        strategy,
         HandlerState(
             DropLimit(policies, limit_state), BlockedDeliveries(limit_state.blocked_times)
         ),
     )
     settlement = Settlement(policies, None, draw=draw, limit_state=limit_state)
     batch = Batch(EventRecords(entries), settlement, budget)
-    await run_on_loop(Dispatcher(batch, Failures(BatchParking(batch))), handler, workers)
+    await run_on_loop(Dispatcher(batch, BatchFailures(BatchParking(batch))), handler, workers)
     return batch.outcome()

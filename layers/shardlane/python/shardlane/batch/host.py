@@ -6,9 +6,9 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.calls.executors import KeptLoop
-from shardlane.batch.deadline.overrun import CreateWatch
+from shardlane.batch.deadline.strategies import CreateWatch
 from shardlane.batch.deadline.watchdog import Watch
-from shardlane.batch.recovery.note_stores import FileNotes, NoteStore
+from shardlane.batch.recovery.note_stores import FileNotes, NoteBackend
 from shardlane.clock import has_runtime_api
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ class Host:
         self,
         run_async: Callable[[Coroutine[Any, Any, None]], None] | None = None,
         watch: CreateWatch = Watch,
-        notes: NoteStore | None = None,
+        notes: NoteBackend | None = None,
         overlap: Overlap | None = None,
         has_runtime: Callable[[], bool] = has_runtime_api,
     ) -> None:

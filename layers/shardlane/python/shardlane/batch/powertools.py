@@ -106,28 +106,28 @@ class PerThread(threading.local):
     """The batch that each calling thread passed to the processor last."""
 
     def __init__(self) -> None:
-        self.invocation = Processed()
+        self.processed = Processed()
         self.exceptions: list[Any] = []
         """Not in ``Processed``, because their tracebacks refer to that. Without a reference cycle,
         the next batch frees them, together with the event."""
 
     def begin(self) -> Processed:
-        self.invocation, self.exceptions = Processed(), []
-        return self.invocation
+        self.processed, self.exceptions = Processed(), []
+        return self.processed
 
     @contextmanager
     def preserved(self) -> Iterator[None]:
         """Hide the batches that are processed within this block."""
-        last = self.invocation, self.exceptions
+        last = self.processed, self.exceptions
         yield
-        self.invocation, self.exceptions = last
+        self.processed, self.exceptions = last
 
 
 def per_thread(name: str) -> Any:
     """An attribute of Powertools' processor, kept separately for each calling thread."""
     return property(
-        lambda self: getattr(self._local.invocation, name),
-        lambda self, value: setattr(self._local.invocation, name, value),
+        lambda self: getattr(self._local.processed, name),
+        lambda self, value: setattr(self._local.processed, name, value),
     )
 
 

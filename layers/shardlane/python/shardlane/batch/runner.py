@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from shardlane.batch.calls.awaitables import MaybeAsync
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.calls.executors import run_on_loop, run_on_threads, run_sequentially
-from shardlane.batch.calls.failures import Failures
-from shardlane.batch.deadline.budget import Budget
-from shardlane.batch.deadline.overrun import EndProcess, Interrupt, Overrun
+from shardlane.batch.calls.failures import BatchFailures
+from shardlane.batch.deadline.budget import TimeBudget
+from shardlane.batch.deadline.strategies import EndProcess, Interrupt, TimeoutStrategy
 from shardlane.batch.deadline.timeouts import report_batch, report_function
 from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
@@ -33,10 +33,10 @@ from shardlane.batch.state import Batch
 from shardlane.batch.transactions import TransactionCheck
 from shardlane.clock import Clock, Deadline, deadline_of, elapsed_s, epoch_ms
 from shardlane.errors import BadEvent, SettingsError
+from shardlane.handling.bulk_outages import BulkOutageHistory, BulkOutageSearch
 from shardlane.handling.calls import Call, Handler, bound_to, is_async
 from shardlane.handling.limits.max_wait import BlockedDeliveries
 from shardlane.handling.limits.state import LimitState
-from shardlane.handling.probes import Probes, Suspicion
 from shardlane.handling.rules import OVERTAKEN_WARNING, DropLimit
 from shardlane.handling.settlement import Settlement
 from shardlane.handling.throttling import ExtraAttempts
@@ -95,7 +95,7 @@ class Runner:
         self._process_notes = MemoryNotes()
         self._limit_state = LimitState(partial(elapsed_s, self.clock))
         self._extra_attempts = ExtraAttempts(policies, self._limit_state.now_s)
-        self._suspicion = Suspicion()
+        self._outage_history = BulkOutageHistory()
         self._transactions = TransactionCheck(logger)
         self.redrive_candidates: set[tuple[str, int]] = set()
         self._succeeded_ms: dict[object, float] = {}
@@ -116,10 +116,10 @@ class Runner:
         source: SourceEvent | None,
     ) -> Batch:
         """Process records from the stream."""
-        overrun = self.overrun(context)
+        strategy = self.timeout_strategy(context)
         records = self._records(entries)
-        is_first = self.needs_whole_batch or overrun.is_first(records.sequence_numbers)
-        budget = self.budget(handler, overrun, is_first=is_first)
+        is_first = self.needs_whole_batch or strategy.is_first(records.sequence_numbers)
+        budget = self.budget(handler, strategy, is_first=is_first)
         lot = self.open_lot(budget.deadline) if records.keys else None
         settlement = self.settlement(lot, self._limit_state, budget)
         if not records.keys:
@@ -136,7 +136,7 @@ class Runner:
             succeeded_ms = self._succeeded_ms.get(owner, -inf)
             plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
             counts_attempts, aggregate = watch_for_crashes(records, settlement, self.clock)
-            bulk = self.bulk_calls(self._suspicion)
+            bulk = self.bulk_calls(self._outage_history)
             batch = Batch(
                 records,
                 settlement,
@@ -151,7 +151,7 @@ class Runner:
             )
             self._settle(BatchParking(batch, aggregate), recovery, owner, handler, context)
             if bulk is not None:
-                bulk.probes.end_batch()
+                bulk.outage_search.end_batch()
         # Only ``entrypoint`` can ensure that the records behind these are delivered again.
         if (unsettled := batch.unsettled()) and source and source.is_from_stream:
             budget.shared.leave(records, unsettled)
@@ -178,16 +178,16 @@ class Runner:
         context: Any,
     ) -> None:
         batch = parking.batch
-        failures = Failures(parking, self._extra_attempts, recovery.record_outage_parking)
+        failures = BatchFailures(parking, self._extra_attempts, recovery.record_outage_parking)
         report = partial(report_batch, batch, recovery, parking, self.logger)
-        with batch.budget.overrun.watch_batch(report):
+        with batch.budget.timeout_strategy.watch_batch(report):
             self.call_handlers(failures, handler, context)
         if batch.has_succeeded:
             self._succeeded_ms[owner] = epoch_ms(self.clock)
         parking.end_aggregate()
         recovery.close(batch.first_unsettled, batch.snapshot)
 
-    def overrun(self, context: Any) -> Overrun:
+    def timeout_strategy(self, context: Any) -> TimeoutStrategy:
         """Find the deadline, and choose what happens to a call that is still running then."""
         invocation = invocation_of(context, has_runtime=self.host.has_runtime())
         if invocation.in_lambda:
@@ -196,22 +196,22 @@ class Runner:
         deadline = deadline_of(context, self.margin_ms, self.clock.monotonic_s())
         if self.interrupt_on_timeout or not invocation.in_lambda:
             return Interrupt(self.clock, deadline, invocation)
-        overrun = EndProcess(self.clock, deadline, invocation, self.host.watch)
-        overrun.watch_function(partial(report_function, invocation, self.logger))
-        return overrun
+        strategy = EndProcess(self.clock, deadline, invocation, self.host.watch)
+        strategy.watch_function(partial(report_function, invocation, self.logger))
+        return strategy
 
-    def budget(self, handler: Handler, overrun: Overrun, *, is_first: bool) -> Budget:
-        name, handlers = name_of(handler), overrun.invocation.handlers
+    def budget(self, handler: Handler, strategy: TimeoutStrategy, *, is_first: bool) -> TimeBudget:
+        name, handlers = name_of(handler), strategy.invocation.handlers
         if (shared := handlers.get((self._limit_state, name))) is None:
             shared = HandlerState(
                 DropLimit(self.policies, self._limit_state),
                 BlockedDeliveries(self._limit_state.blocked_times),
             )
             handlers[self._limit_state, name] = shared
-        return Budget(overrun, shared, is_first=is_first)
+        return TimeBudget(strategy, shared, is_first=is_first)
 
     def settlement(
-        self, lot: OpenLot | None, limit_state: LimitState, budget: Budget
+        self, lot: OpenLot | None, limit_state: LimitState, budget: TimeBudget
     ) -> Settlement:
         drops, blocked_deliveries = budget.shared.drops, budget.shared.blocked_deliveries
         return Settlement(
@@ -223,15 +223,17 @@ class Runner:
             blocked_deliveries=blocked_deliveries,
         )
 
-    def bulk_calls(self, suspicion: Suspicion | None = None) -> BulkCalls | None:
-        """Without ``suspicion``, the batch neither uses nor changes what others have shown."""
+    def bulk_calls(self, outage_history: BulkOutageHistory | None = None) -> BulkCalls | None:
+        """Without ``outage_history``, the batch neither uses nor changes what others have shown."""
         if not self.bulk_size:
             return None
-        probes = Probes(suspicion or Suspicion(), self.clock.monotonic_s())
-        return BulkCalls(self.bulk_size, probes, unique_keys=self.unique_keys)
+        outage_search = BulkOutageSearch(
+            outage_history or BulkOutageHistory(), self.clock.monotonic_s()
+        )
+        return BulkCalls(self.bulk_size, outage_search, unique_keys=self.unique_keys)
 
     def _recovery(
-        self, owner: object, records: EventRecords, settlement: Settlement, budget: Budget
+        self, owner: object, records: EventRecords, settlement: Settlement, budget: TimeBudget
     ) -> Recovery:
         in_lambda = budget.invocation.in_lambda
         stores = [self.host.notes if in_lambda else self._process_notes]
@@ -241,7 +243,7 @@ class Runner:
         notebook = Notebook(records, scope, stores, self.clock, compares_payloads=not in_lambda)
         return Recovery(notebook, records, settlement, budget)
 
-    def call_handlers(self, failures: Failures, handler: Handler, context: Any) -> None:
+    def call_handlers(self, failures: BatchFailures, handler: Handler, context: Any) -> None:
         batch, call = failures.batch, self._call(handler, context)
         dispatcher = Dispatcher(batch, failures, self._parse, self._has_failure_hook)
         # A crash can be attributed to a record only if nothing else is running.

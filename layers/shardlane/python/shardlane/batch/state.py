@@ -15,18 +15,18 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from shardlane.batch.calls.awaitables import Resume
-from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.budget import TimeBudget
 from shardlane.batch.events.order_keys import OrderKeys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.events.source import SourceEvent
 from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.plan import DeliveryPlan, RunningCall, Snapshot
 from shardlane.batch.recovery.hangs import HungRecord
-from shardlane.batch.scheduling.bulk import BulkCalls, Probe, next_of_call
+from shardlane.batch.scheduling.bulk import BulkCalls, SoloCall, next_of_call
 from shardlane.batch.scheduling.picker import Picker
 from shardlane.batch.scheduling.results import Attempts, Results
 from shardlane.clock import epoch_ms
-from shardlane.handling.probes import Step, first_of_random_key
+from shardlane.handling.bulk_outages import OutageStep, first_of_random_key
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import Action, Drop, Verdict
@@ -66,7 +66,7 @@ class Batch:
         self,
         records: EventRecords,
         settlement: Settlement,
-        budget: Budget,
+        budget: TimeBudget,
         *,
         keys: OrderKeys | None = None,
         plan: DeliveryPlan | None = None,
@@ -390,7 +390,7 @@ class Batch:
             if self._bulk is not None:
                 self._bulk.isolate({at: verdict.outage for at, verdict in verdicts.items()})
 
-    def begin_probe(self, group: list[int], error: Exception, ran_s: float) -> bool:
+    def begin_solo_call(self, group: list[int], error: Exception, ran_s: float) -> bool:
         """Record a call that failed like an outage, and return whether one of its records is passed
         alone next. The call's keys then stay claimed until ``end_bulk_call``."""
         assert self._bulk is not None
@@ -399,38 +399,40 @@ class Batch:
             if self._is_closed:
                 return False
             bulk.wait(group, error, epoch_ms(self.clock) - ran_s * 1000)
-            step, position = bulk.probes.next_step, group[0]
-            if step is Step.WAIT:
+            step, position = bulk.outage_search.next_step, group[0]
+            if step is OutageStep.WAIT:
                 return False
             if not (self.may_start(now_s) and self.budget.fits(now_s + ran_s)):
-                if step is Step.PROBE_RECORD:  # The next delivery continues with smaller calls.
+                if (
+                    step is OutageStep.CHECK_RECORD
+                ):  # The next delivery continues with smaller calls.
                     bulk.halve(group, error)
                 return False
             # If the batch stopped at the cause, a later record would only be written twice.
-            if step is Step.PROBE_SINK and self.policies.of(error).action is not Action.STOP:
-                # A probe behind a pause would wait for a record that is waiting for the probe.
+            if step is OutageStep.CHECK_SINK and self.policies.of(error).action is not Action.STOP:
+                # Behind a pause, the solo call would wait for a record that is waiting for it.
                 candidates = self._schedule.before_pause(group) or group[:1]
                 keys = [self.records.keys[at] for at in candidates]
                 position = candidates[first_of_random_key(keys, self.settlement.draw())]
-            bulk.begin_probe(position, Probe(group, error, step))
+            bulk.begin_solo_call(position, SoloCall(group, error, step))
             self._schedule.put_back(position)
             return True
 
     def end_bulk_call(self, group: list[int], error: Exception | None) -> bool:
-        """Return whether the call's result applies to its records. If the call was a probe, the
+        """Return whether the call's result applies to its records. If it was a solo call, the
         failed call that waits for it continues or stops."""
         assert self._bulk is not None
         is_outage = error is not None and self.policies.is_outage(error)
         with self._lock:
-            probe = self._bulk.end_call(group, has_succeeded=error is None, is_outage=is_outage)
-            if probe is None or self._is_closed:
+            solo_call = self._bulk.end_call(group, has_succeeded=error is None, is_outage=is_outage)
+            if solo_call is None or self._is_closed:
                 return True
-            if error is not None and is_outage and probe.step is Step.PROBE_SINK:
-                self._results.count_attempt(probe.group[0], error, 0.0, 1)
+            if error is not None and is_outage and solo_call.step is OutageStep.CHECK_SINK:
+                self._results.count_attempt(solo_call.group[0], error, 0.0, 1)
                 verdict = Verdict(Action.STOP, self.policies.reason(error), outage=True)
-                self._results.apply(probe.group[0], verdict)
+                self._results.apply(solo_call.group[0], verdict)
                 return False
-            self._schedule.disband([*group, *(at for at in probe.group if at != group[0])])
+            self._schedule.disband([*group, *(at for at in solo_call.group if at != group[0])])
             return True
 
     def record_group_failure(self, group: list[int], verdict: Verdict, ran_s: float) -> None:

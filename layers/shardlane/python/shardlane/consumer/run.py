@@ -2,7 +2,7 @@
 
 The ``LeaseCoordinator`` takes leases. For each lease, a ``ShardConsumer`` reads the shard into the
 ``Channel`` and checkpoints what is settled. A ``WorkerPool`` takes records from the channel and
-calls the handler. ``Failures`` keeps blocked records from it and applies the failure policy.
+calls the handler. ``WorkerFailures`` keeps blocked records from it and applies the failure policy.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from shardlane.consumer.channel.plan import WorkerPlan, by_key
 from shardlane.consumer.channel.progress import Delivery, ShardProgress
 from shardlane.consumer.config import Tuning
 from shardlane.consumer.handlers.batch_pool import BatchWorkers
-from shardlane.consumer.handlers.failures import Failures
+from shardlane.consumer.handlers.failures import WorkerFailures
 from shardlane.consumer.handlers.pools import TaskWorkers, ThreadWorkers, WorkerPool
 from shardlane.consumer.leases import HeldLease, LeaseStore, LeaseTable
 from shardlane.consumer.leases.access import LeaseAccess
@@ -111,7 +111,7 @@ class Run:
         self._lease_access = LeaseAccess()
         limit_state = LimitState(self._loop.time)
         self.parking = self._new_parking(limit_state)
-        self.failures = Failures(
+        self.failures = WorkerFailures(
             self.channel,
             settings.policies,
             self.parking,

@@ -1,7 +1,7 @@
 """The failure rules that Lambda, the worker and the KCL adapter share.
 
 1. A failed call of several records blames none of them, except those that ``PartialFailure`` names
-   (``partial_result``). Otherwise it is split, or waits out an outage (``probes``).
+   (``partial_result``). Otherwise it is split, or waits out an outage (``bulk_outages``).
 2. A record that failed alone or was named gets the attempts of its policy (``Policies.judge``), and
    more if its sink may be throttling (``throttling``).
 3. It is then parked within the consumer's credit (``Settlement``), or dropped if ``DropLimit``

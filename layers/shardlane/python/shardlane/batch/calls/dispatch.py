@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from shardlane.batch.calls.awaitables import NeedsLoop
-from shardlane.batch.calls.failures import Failures
+from shardlane.batch.calls.failures import BatchFailures
 from shardlane.batch.failure_context import SavedContext
 from shardlane.batch.parking.batch import cannot_park
 from shardlane.batch.state import Batch
@@ -31,7 +31,7 @@ class Dispatcher:
     def __init__(
         self,
         batch: Batch,
-        failures: Failures,
+        failures: BatchFailures,
         parse: Callable[[Record], Any] | None = None,
         has_failure_hook: Callable[[], bool] = lambda: False,
     ) -> None:

@@ -1,7 +1,7 @@
 """Runs the handlers of a batch on the caller's thread, on several threads or on an event loop.
 
 All three do the same: take a call from the batch, start it, run the handler and finish it. The
-batch's ``Overrun`` says how long they wait for a call.
+batch's ``TimeoutStrategy`` says how long they wait for a call.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def _attempt_async(
 def run_sequentially(dispatcher: Dispatcher, call: Call) -> None:
     """Call one handler at a time."""
     batch = dispatcher.batch
-    with batch.budget.overrun.timer(is_armed=batch.settles_overruns) as timer:
+    with batch.budget.timeout_strategy.timer(is_armed=batch.settles_overruns) as timer:
         try:
             fast_path = batch.begin_fast_path()
             if not (fast_path and _run_to_first_failure(dispatcher, call, timer, fast_path)):
@@ -176,14 +176,14 @@ class _Threads:
         self.crash: BaseException | None = None
 
     def run(self, workers: int) -> None:
-        batch, overrun = self._batch, self._batch.budget.overrun
+        batch, strategy = self._batch, self._batch.budget.timeout_strategy
         first = batch.take()  # here, so that one record starts however late it is
         if first is None:
             return
         moves_to_loop = is_idle = False
         try:
             self._start_threads(min(workers, len(set(batch.records.keys))), first)
-            while not self._over.is_set() and (left_s := overrun.wait_s()) != 0:
+            while not self._over.is_set() and (left_s := strategy.wait_s()) != 0:
                 self._over.wait(left_s)
             moves_to_loop = batch.needs_loop and self._join()
             is_idle = batch.is_finished and not batch.is_closed
@@ -191,13 +191,13 @@ class _Threads:
             if not moves_to_loop:
                 # Whatever ended the wait, no thread may start a record of a batch that is over.
                 batch.close()
-                if is_idle or not overrun.abandons_calls:
+                if is_idle or not strategy.abandons_calls:
                     self._join()
 
     def _join(self) -> bool:
         """Wait for the threads as long as calls are waited for. Return whether all have ended."""
         for thread in self._threads:
-            thread.join(self._batch.budget.overrun.wait_s())
+            thread.join(self._batch.budget.timeout_strategy.wait_s())
         return not any(thread.is_alive() for thread in self._threads)
 
     def _start_threads(self, count: int, first: int) -> None:
@@ -238,7 +238,7 @@ class _Threads:
 
 async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     """Call up to ``workers`` async handlers at once."""
-    batch, overrun = dispatcher.batch, dispatcher.batch.budget.overrun
+    batch, strategy = dispatcher.batch, dispatcher.batch.budget.timeout_strategy
     resumed = batch.resume_calls()
     firsts: list[int | None] = [*resumed] or [batch.take()]
     if firsts[0] is None:
@@ -248,8 +248,8 @@ async def run_on_loop(dispatcher: Dispatcher, call: Call, workers: int) -> None:
     working = [asyncio.create_task(tasks.work(first)) for first in firsts]
     done, late = await asyncio.wait(
         working,
-        timeout=overrun.wait_s(),
-        return_when=asyncio.FIRST_EXCEPTION if overrun.abandons_calls else asyncio.ALL_COMPLETED,
+        timeout=strategy.wait_s(),
+        return_when=asyncio.FIRST_EXCEPTION if strategy.abandons_calls else asyncio.ALL_COMPLETED,
     )
     batch.close()
     for task in working:

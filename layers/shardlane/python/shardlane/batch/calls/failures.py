@@ -13,7 +13,7 @@ from shardlane.handling.throttling import ExtraAttempts
 from shardlane.policy import Action, PartialFailure, Verdict
 
 
-class Failures:
+class BatchFailures:
     """Reaches the verdicts on failed calls, and passes them to the batch.
 
     Args:
@@ -45,13 +45,13 @@ class Failures:
         batch.record_failure(verdicts, ran_s, may_stop=may_stop)
 
     def fail_group(self, group: list[int], error: Exception, ran_s: float) -> None:
-        """Split, probe or retry a call that failed as a whole. No record is known to be bad."""
+        """Split or retry a call that failed as a whole, or pass one of its records alone."""
         batch, policies = self.batch, self.batch.policies
         if not isinstance(error, PartialFailure):  # An invalid one would fail in any call.
             if not policies.is_outage(error):
                 batch.split(group, error)
                 return
-            if batch.begin_probe(group, error, ran_s):
+            if batch.begin_solo_call(group, error, ran_s):
                 return
         attempts = batch.count_attempt(group[0], error, ran_s)
         verdict = policies.judge(error, attempts.count, batch.settlement.draw())

@@ -1,18 +1,20 @@
 """How much of the invocation's time is left for the calls of a batch."""
 
-from shardlane.batch.deadline.overrun import Overrun
+from shardlane.batch.deadline.strategies import TimeoutStrategy
 from shardlane.batch.invocation import HandlerState
 from shardlane.clock import FAIR_SHARE, WHOLE_SHARE
 
 
-class Budget:
+class TimeBudget:
     """Compares a batch's deadline with the duration of the handler's calls so far."""
 
-    def __init__(self, overrun: Overrun, shared: HandlerState, *, is_first: bool = True) -> None:
-        self.overrun = overrun
-        self.clock = overrun.clock
-        self.deadline = overrun.deadline
-        self.invocation = overrun.invocation
+    def __init__(
+        self, strategy: TimeoutStrategy, shared: HandlerState, *, is_first: bool = True
+    ) -> None:
+        self.timeout_strategy = strategy
+        self.clock = strategy.clock
+        self.deadline = strategy.deadline
+        self.invocation = strategy.invocation
         self.shared = shared
         self.is_first = is_first
         """Whether the batch has the invocation's first record, which starts however late it is."""
@@ -35,7 +37,7 @@ class Budget:
     @property
     def last_start_s(self) -> float:
         """When a call like the previous ones would no longer end before the margin."""
-        return self.deadline.stop_s - self.overrun.expected_call_s(self.longest_call_s)
+        return self.deadline.stop_s - self.timeout_strategy.expected_call_s(self.longest_call_s)
 
     @property
     def store_end_s(self) -> float:

@@ -198,7 +198,7 @@ class BatchParking:
         if is_first and not batch.source.is_partly_processed:
             return 0.0
         left_s = batch.deadline.answer_s - batch.clock.monotonic_s()
-        left_s += MAX_RECOVERY_TIMEOUTS * batch.budget.overrun.invocation.timeout_s
+        left_s += MAX_RECOVERY_TIMEOUTS * batch.budget.timeout_strategy.invocation.timeout_s
         return MAX_OUTAGE_MS + (DEFAULT_HOLD_MS if isinf(left_s) else max(0.0, left_s * 1000))
 
     def _holder(self, record: Record) -> str:

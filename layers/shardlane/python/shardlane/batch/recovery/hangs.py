@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.budget import TimeBudget
 from shardlane.clock import WHOLE_SHARE
 from shardlane.errors import HandlerTimeout
 from shardlane.policy import Action, Policies
@@ -26,7 +26,7 @@ class Evidence(Enum):
     """A record of another key that was started early for this purpose."""
 
 
-class Step(Enum):
+class HangStep(Enum):
     """What a delivery does when it reaches the record."""
 
     APPLY_POLICY = auto()
@@ -82,7 +82,7 @@ class Facts(NamedTuple):
     """Whether this delivery has started one."""
 
 
-def facts_of(budget: Budget, policies: Policies) -> Facts:
+def facts_of(budget: TimeBudget, policies: Policies) -> Facts:
     """Return the facts at the start of a batch."""
     return Facts(
         action=policies.of(HandlerTimeout("", is_outage=False)).action,
@@ -132,23 +132,23 @@ def _fair_share_suffices_to_park(hung: HungRecord, facts: Facts) -> bool:
     )
 
 
-_RULES: tuple[tuple[Callable[[HungRecord, Facts], bool], Step], ...] = (
-    (_policy_settles_it, Step.APPLY_POLICY),
-    (_others_are_running, Step.WAIT_FOR_OTHERS),
-    (_needs_canary, Step.RUN_CANARY),
-    (_has_whole_invocation, Step.RUN_ALONE),
-    (_postponing_did_not_help, Step.RUN_ALONE),
-    (_fair_share_suffices_to_park, Step.RUN_ALONE),
+_RULES: tuple[tuple[Callable[[HungRecord, Facts], bool], HangStep], ...] = (
+    (_policy_settles_it, HangStep.APPLY_POLICY),
+    (_others_are_running, HangStep.WAIT_FOR_OTHERS),
+    (_needs_canary, HangStep.RUN_CANARY),
+    (_has_whole_invocation, HangStep.RUN_ALONE),
+    (_postponing_did_not_help, HangStep.RUN_ALONE),
+    (_fair_share_suffices_to_park, HangStep.RUN_ALONE),
 )
 
 
-def next_step(hung: HungRecord, facts: Facts) -> Step:
+def next_step(hung: HungRecord, facts: Facts) -> HangStep:
     """Return the step of the first rule that applies.
 
     If none does, too much of the invocation is used, for example by the initialization that
     follows a timeout. The record is left to the next delivery, which finds a warm process.
     """
-    return next((step for applies, step in _RULES if applies(hung, facts)), Step.POSTPONE)
+    return next((step for applies, step in _RULES if applies(hung, facts)), HangStep.POSTPONE)
 
 
 def after_timeout(

@@ -125,4 +125,4 @@ class TableNotes:
         )
 
 
-NoteStore = MemoryNotes | FileNotes | TableNotes
+NoteBackend = MemoryNotes | FileNotes | TableNotes

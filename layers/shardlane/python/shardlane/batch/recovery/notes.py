@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.recovery.hangs import Evidence, HungRecord
-from shardlane.batch.recovery.note_stores import NoteStore
+from shardlane.batch.recovery.note_stores import NoteBackend
 from shardlane.clock import Clock
 
 FORMAT = 1
@@ -62,7 +62,7 @@ class Notebook:
         self,
         records: EventRecords,
         owner: object,
-        stores: Sequence[NoteStore],
+        stores: Sequence[NoteBackend],
         clock: Clock,
         *,
         compares_payloads: bool,
@@ -77,7 +77,7 @@ class Notebook:
             for store in stores
             for name, written_ms in store.names().items()
         ]
-        self._stored: set[tuple[str, NoteStore]] = set()
+        self._stored: set[tuple[str, NoteBackend]] = set()
         self._saved: dict[str, Entry] = {}
         self._later: dict[str, Entry] = {}
         """Entries for later records. The batch was divided, so they must be saved again."""
@@ -89,7 +89,7 @@ class Notebook:
         if not self._listed or not any(name.startswith(self._scope) for _, name, _ in self._listed):
             return {}
         names = {self._name(number) for number in self._records.positions}
-        oldest_ms, copies = self._clock.wall_ms() - MAX_AGE_MS, dict[str, list[NoteStore]]()
+        oldest_ms, copies = self._clock.wall_ms() - MAX_AGE_MS, dict[str, list[NoteBackend]]()
         for written_ms, name, store in sorted(self._listed, key=lambda each: each[0]):
             if name in names:
                 self._stored.add((name, store))

@@ -16,7 +16,7 @@ from shardlane.batch.plan import DeliveryPlan, Snapshot
 from shardlane.batch.recovery.hangs import Facts, HungRecord, after_timeout
 from shardlane.batch.recovery.notes import Entry, checksum, decode_hang, encode_hang
 from shardlane.batch.scheduling.bulk import BulkPlan, Search, divide
-from shardlane.handling.probes import PROBE_AFTER_S
+from shardlane.handling.bulk_outages import SOLO_CALL_AFTER_S
 
 MAX_PARTS = 32
 """A call that could not be split in its own delivery is divided into up to this many in the next,
@@ -27,7 +27,7 @@ Note = Mapping[int, Entry]
 _Entries = Iterator[tuple[int, Entry]]
 
 
-class Delivery(NamedTuple):
+class DeliveryContext(NamedTuple):
     """The circumstances of one batch."""
 
     records: EventRecords
@@ -55,7 +55,7 @@ class Past(NamedTuple):
     """Whether this batch has only the beginning of the records in the note."""
 
 
-def plan_delivery(note: Note, delivery: Delivery, past: Past) -> DeliveryPlan:
+def plan_delivery(note: Note, delivery: DeliveryContext, past: Past) -> DeliveryPlan:
     """Return how the batch continues where earlier ones stopped."""
     end = _read_end(note, delivery, past.deferred_from)
     hangs, dropped = _read_hangs(note, past.succeeded_ms), _read_drops(note, delivery)
@@ -73,7 +73,7 @@ def plan_delivery(note: Note, delivery: Delivery, past: Past) -> DeliveryPlan:
     )
 
 
-def next_note(snapshot: Snapshot, delivery: Delivery, start: int) -> dict[int, Entry]:
+def next_note(snapshot: Snapshot, delivery: DeliveryContext, start: int) -> dict[int, Entry]:
     """Return the note for a delivery that begins at the position ``start``."""
     note = defaultdict[int, Entry](Entry)
     for position, entry in chain(
@@ -89,7 +89,7 @@ def next_note(snapshot: Snapshot, delivery: Delivery, start: int) -> dict[int, E
 
 
 def late_note(
-    snapshot: Snapshot, delivery: Delivery, start: int, at_timeout: Note
+    snapshot: Snapshot, delivery: DeliveryContext, start: int, at_timeout: Note
 ) -> dict[int, Entry]:
     """Return the entries before ``start``, for an invocation that may time out before it responds.
     The next delivery would then repeat the settled records, and must stop halfway through them."""
@@ -108,7 +108,7 @@ def _write_unfinished(snapshot: Snapshot) -> _Entries:
         yield position, {"unfinished": True}
 
 
-def _read_end(note: Note, delivery: Delivery, deferred_from: int | None) -> int:
+def _read_end(note: Note, delivery: DeliveryContext, deferred_from: int | None) -> int:
     """A timeout acknowledges nothing, so the delivery responds before it risks another one."""
     records = delivery.records
     ends = [
@@ -127,7 +127,7 @@ def _read_end(note: Note, delivery: Delivery, deferred_from: int | None) -> int:
 # --- hung records -------------------------------------------------------------------------------
 
 
-def _write_hangs(snapshot: Snapshot, delivery: Delivery) -> _Entries:
+def _write_hangs(snapshot: Snapshot, delivery: DeliveryContext) -> _Entries:
     hangs = dict(snapshot.hangs)
     for call in (each for each in snapshot.calls if len(each.group) == 1):
         position = call.group[0]
@@ -151,19 +151,19 @@ def _read_hangs(note: Note, succeeded_ms: float) -> dict[int, HungRecord]:
 # --- a stalled first record ---------------------------------------------------------------------
 
 
-def _is_stalled(snapshot: Snapshot, delivery: Delivery) -> bool:
+def _is_stalled(snapshot: Snapshot, delivery: DeliveryContext) -> bool:
     """Whether the time, and not the policy, kept the first Kinesis record from being settled."""
     first_end = delivery.records.first_end
     is_stopped = any(position < first_end for position in snapshot.stopped)
     return snapshot.first_unsettled < first_end and delivery.is_first and not is_stopped
 
 
-def _write_stalled(snapshot: Snapshot, delivery: Delivery) -> _Entries:
+def _write_stalled(snapshot: Snapshot, delivery: DeliveryContext) -> _Entries:
     if _is_stalled(snapshot, delivery):
         yield snapshot.first_unsettled, {"stalled": True}
 
 
-def _read_stalled(note: Note, delivery: Delivery) -> bool:
+def _read_stalled(note: Note, delivery: DeliveryContext) -> bool:
     first = (entry for at, entry in note.items() if at < delivery.records.first_end)
     return any("stalled" in entry or "unfinished" in entry for entry in first)
 
@@ -171,7 +171,7 @@ def _read_stalled(note: Note, delivery: Delivery) -> bool:
 # --- its attempts -------------------------------------------------------------------------------
 
 
-def _write_attempts(snapshot: Snapshot, delivery: Delivery) -> _Entries:
+def _write_attempts(snapshot: Snapshot, delivery: DeliveryContext) -> _Entries:
     if _is_stalled(snapshot, delivery):
         for position, (count, used_s) in snapshot.attempts.items():
             yield position, {"attempts": [count, used_s]}
@@ -188,7 +188,7 @@ def _read_attempts(note: Note) -> dict[int, tuple[int, float]]:
 # --- drops --------------------------------------------------------------------------------------
 
 
-def _write_drops(snapshot: Snapshot, delivery: Delivery, start: int) -> _Entries:
+def _write_drops(snapshot: Snapshot, delivery: DeliveryContext, start: int) -> _Entries:
     records, in_lambda = delivery.records, delivery.facts.in_lambda
     if in_lambda and snapshot.needs_successes and snapshot.first_unsettled < len(records.keys):
         yield snapshot.first_unsettled, {"not_dropped": True}
@@ -199,7 +199,7 @@ def _write_drops(snapshot: Snapshot, delivery: Delivery, start: int) -> _Entries
             yield position, {"dropped": reason, "checksum": checksum(records, position)}
 
 
-def _read_drops(note: Note, delivery: Delivery) -> dict[int, str]:
+def _read_drops(note: Note, delivery: DeliveryContext) -> dict[int, str]:
     return {
         position: entry["dropped"] or "Drop"
         for position, entry in note.items()
@@ -210,7 +210,7 @@ def _read_drops(note: Note, delivery: Delivery) -> dict[int, str]:
 # --- the search for the cause of a failed bulk call ---------------------------------------------
 
 
-def _write_search(snapshot: Snapshot, delivery: Delivery) -> _Entries:
+def _write_search(snapshot: Snapshot, delivery: DeliveryContext) -> _Entries:
     if (bulk := snapshot.bulk) is None:
         return
     search = bulk.open_search(snapshot.settled)
@@ -230,7 +230,9 @@ def _write_search(snapshot: Snapshot, delivery: Delivery) -> _Entries:
             yield first, {"outage_ms": bulk.outages[first]}
 
 
-def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[int]) -> BulkPlan:
+def _read_search(
+    note: Note, delivery: DeliveryContext, past: Past, dropped: Container[int]
+) -> BulkPlan:
     keys = delivery.records.keys
     entries = {position: entry for position, entry in note.items() if "suspects" in entry}
     candidates = sorted(
@@ -243,7 +245,7 @@ def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[
     )
     if not candidates:
         return BulkPlan(None, None, [])
-    entry, parts, probe = entries[min(entries)], list[Sequence[int]](), None
+    entry, parts, solo_call = entries[min(entries)], list[Sequence[int]](), None
     if entry["splitting"]:
         fitting = delivery.facts.fair_share_s / max(past.call_s, 1e-6)
         part_count = int(min(MAX_PARTS, max(2, fitting)))
@@ -251,8 +253,8 @@ def _read_search(note: Note, delivery: Delivery, past: Past, dropped: Container[
         count = in_first if in_first > 1 else len(candidates)
         size = (count + part_count - 1) // part_count
         parts = divide(range(candidates[0]), candidates[:count], size)
-    elif delivery.now_ms - entry["outage_ms"] >= PROBE_AFTER_S * 1000:
-        probe = candidates[0]
+    elif delivery.now_ms - entry["outage_ms"] >= SOLO_CALL_AFTER_S * 1000:
+        solo_call = candidates[0]
     search = Search(candidates, None, splits=entry["splitting"])
     is_whole_call = not (entry["splitting"] or past.has_later_entries)
-    return BulkPlan(search, entry.get("outage_ms"), parts, probe, is_whole_call)
+    return BulkPlan(search, entry.get("outage_ms"), parts, solo_call, is_whole_call)

@@ -11,12 +11,18 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.budget import TimeBudget
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.plan import DeliveryPlan, Snapshot
 from shardlane.batch.recovery.hangs import facts_of
 from shardlane.batch.recovery.notes import Entry, Notebook
-from shardlane.batch.recovery.planning import Delivery, Past, late_note, next_note, plan_delivery
+from shardlane.batch.recovery.planning import (
+    DeliveryContext,
+    Past,
+    late_note,
+    next_note,
+    plan_delivery,
+)
 from shardlane.clock import epoch_ms
 from shardlane.handling.settlement import Settlement
 
@@ -27,7 +33,7 @@ class Recovery:
     """Returns the plan for a batch, and saves the note for the next delivery."""
 
     def __init__(
-        self, notebook: Notebook, records: EventRecords, settlement: Settlement, budget: Budget
+        self, notebook: Notebook, records: EventRecords, settlement: Settlement, budget: TimeBudget
     ) -> None:
         self._notebook = notebook
         self._records = records
@@ -84,7 +90,7 @@ class Recovery:
         if first_unsettled < len(records.keys):
             start = records.start_of(first_unsettled)
             if take_snapshot().is_out_of_time:
-                self._budget.overrun.defer(records.sequence_numbers[first_unsettled])
+                self._budget.timeout_strategy.defer(records.sequence_numbers[first_unsettled])
         self._save_final(take_snapshot, start, start > 0 and bool(self._note_at_timeout))
         self._notebook.delete_expired()
         if start > 0 and not self._note_at_timeout:
@@ -110,13 +116,13 @@ class Recovery:
         }
         self._notebook.save(note, figures, found_at)
 
-    def _delivery(self) -> Delivery:
+    def _delivery(self) -> DeliveryContext:
         budget = self._budget
-        return Delivery(
+        return DeliveryContext(
             records=self._records,
             facts=facts_of(budget, self._settlement.policies),
             is_first=budget.is_first,
-            survives_overrun=budget.overrun.abandons_calls,
+            survives_overrun=budget.timeout_strategy.abandons_calls,
             end_s=budget.deadline.end_s,
             now_ms=epoch_ms(budget.clock),
         )

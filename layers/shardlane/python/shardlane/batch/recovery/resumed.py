@@ -6,7 +6,14 @@ A healthy batch has no plan, and does not use this module.
 from __future__ import annotations
 
 from shardlane.batch.plan import DeliveryPlan
-from shardlane.batch.recovery.hangs import Evidence, Facts, HungRecord, Step, facts_of, next_step
+from shardlane.batch.recovery.hangs import (
+    Evidence,
+    Facts,
+    HangStep,
+    HungRecord,
+    facts_of,
+    next_step,
+)
 from shardlane.batch.scheduling.canaries import Canaries
 from shardlane.batch.scheduling.results import Results
 from shardlane.handling.limits.credit import MAX_INTERVAL_S
@@ -50,7 +57,7 @@ class Resumed:
     def confirmed(self, position: int) -> HungRecord | None:
         """Return the hung record if the policy applies to it without another call."""
         hung = self.hangs[position]
-        return hung if next_step(hung, self._facts()) is Step.APPLY_POLICY else None
+        return hung if next_step(hung, self._facts()) is HangStep.APPLY_POLICY else None
 
     def record_verdict(self, position: int, *, is_parked_in_outage: bool) -> None:
         """If a limit keeps the record in the stream, it must run again: the cause may be fixed."""
@@ -79,15 +86,15 @@ class Resumed:
     def _admit_hung(self, position: int) -> int | None:
         hung, facts = self._current(position), self._facts()
         step = next_step(hung, facts)
-        if step is Step.RUN_CANARY:
+        if step is HangStep.RUN_CANARY:
             self._canary = self._take_canary(hung)
             if self._canary is not None:
                 return self._canary
             step = next_step(hung, facts._replace(can_run_canary=False))
-        if step is Step.POSTPONE:
+        if step is HangStep.POSTPONE:
             self.hangs[position] = hung._replace(was_postponed=True)
             self._schedule.stop_for_time(0)
-        return position if step in (Step.APPLY_POLICY, Step.RUN_ALONE) else None
+        return position if step in (HangStep.APPLY_POLICY, HangStep.RUN_ALONE) else None
 
     def _take_canary(self, hung: HungRecord) -> int | None:
         share_s = self._budget.fair_share_s

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from shardlane.batch.calls.failures import Failures
-from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.calls.failures import BatchFailures
+from shardlane.batch.deadline.budget import TimeBudget
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.parking.batch import BatchParking
 from shardlane.batch.plan import RunningCall
@@ -39,7 +39,7 @@ class RedriveBatch(Batch):
         self,
         records: EventRecords,
         settlement: Settlement,
-        budget: Budget,
+        budget: TimeBudget,
         may_start: Callable[[], bool],
         candidates: set[tuple[str, int]],
         **rest: Any,
@@ -125,7 +125,7 @@ class RedriveBatch(Batch):
         return drop
 
 
-class RedriveFailures(Failures):
+class RedriveFailures(BatchFailures):
     """Keeps the keys of a failed call parked."""
 
     batch: RedriveBatch

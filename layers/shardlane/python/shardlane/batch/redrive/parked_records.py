@@ -69,9 +69,9 @@ class ParkedRecords:
         """The counterpart of ``Runner.run_batch`` for parked records."""
         runner = self.runner
         handler, context = self.processed.handler, self.processed.lambda_context
-        records, overrun, keys = EventRecords.of(claimed), runner.overrun(context), None
-        is_first = overrun.is_first(records.sequence_numbers, redrive_event=source)
-        budget = runner.budget(handler, overrun, is_first=is_first)
+        records, strategy, keys = EventRecords.of(claimed), runner.timeout_strategy(context), None
+        is_first = strategy.is_first(records.sequence_numbers, redrive_event=source)
+        budget = runner.budget(handler, strategy, is_first=is_first)
         if runner.key is not None:
             lot = runner.open_lot(budget.deadline)
             keys = order_keys.check_redriven(records, runner.key, runner.model, lot)
@@ -85,6 +85,6 @@ class ParkedRecords:
             bulk=runner.bulk_calls(),
             source=source,
         )
-        with overrun.watch_batch(partial(report_redrive, batch, run.note_timeout)):
+        with strategy.watch_batch(partial(report_redrive, batch, run.note_timeout)):
             runner.call_handlers(RedriveFailures(batch, run), handler, context)
         return batch

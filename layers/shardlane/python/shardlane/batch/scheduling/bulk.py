@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from shardlane.handling.probes import Probes, Step
+from shardlane.handling.bulk_outages import BulkOutageSearch, OutageStep
 
 MAX_BULK_SIZE: Final = 10_000
 
@@ -22,13 +22,13 @@ class Search:
         """False while the records wait for the end of an outage."""
 
 
-class Probe(NamedTuple):
+class SoloCall(NamedTuple):
     """A call that failed like an outage. Its keys wait while one of its records is passed alone."""
 
     group: Sequence[int]
     error: Exception | None
     """None if the call failed in an earlier delivery. ``group`` then has only that record."""
-    step: Step
+    step: OutageStep
 
 
 class BulkPlan(NamedTuple):
@@ -39,8 +39,8 @@ class BulkPlan(NamedTuple):
     """When its call first failed with an outage."""
     parts: Sequence[Sequence[int]]
     """Records that share a call only with each other. A later part overrides an earlier one."""
-    probe: int | None = None
-    """The record to pass alone, because the outage has lasted for ``PROBE_AFTER_S``."""
+    solo_call: int | None = None
+    """The record to pass alone, because the outage has lasted for ``SOLO_CALL_AFTER_S``."""
     is_whole_call: bool = False
     """Whether the search has all records of a call that failed like an outage."""
 
@@ -77,14 +77,16 @@ class BulkCalls:
     This is a part of ``Batch``, under its lock.
     """
 
-    def __init__(self, size: int, probes: Probes, *, unique_keys: bool = False) -> None:
+    def __init__(
+        self, size: int, outage_search: BulkOutageSearch, *, unique_keys: bool = False
+    ) -> None:
         self._size = size
         self.unique_keys = unique_keys
         self.has_failed = False
         self.outages: dict[int, float] = {}
         """When each record's call first failed with an outage, in epoch milliseconds."""
-        self.probes = probes
-        self._probing: dict[int, Probe] = {}
+        self.outage_search = outage_search
+        self._solo_calls: dict[int, SoloCall] = {}
         self._failed_calls: dict[int, Sequence[int]] = {}
         """The last call that began with a position, if it failed like an outage."""
         self._parts: dict[int, Sequence[int]] = {}
@@ -97,14 +99,16 @@ class BulkCalls:
                 self.outages |= dict.fromkeys(search.candidates, plan.outage_ms)
             if plan.is_whole_call:
                 self._failed_calls[search.candidates[0]] = search.candidates
-        if plan.probe is not None:
-            self.probes.record_wait()
-            self.begin_probe(plan.probe, Probe([plan.probe], None, Step.PROBE_RECORD))
+        if plan.solo_call is not None:
+            self.outage_search.record_wait()
+            self.begin_solo_call(
+                plan.solo_call, SoloCall([plan.solo_call], None, OutageStep.CHECK_RECORD)
+            )
         for part in plan.parts:
             self.separate(part)
 
     def copy(self) -> BulkCalls:
-        copied = BulkCalls(self._size, self.probes, unique_keys=self.unique_keys)
+        copied = BulkCalls(self._size, self.outage_search, unique_keys=self.unique_keys)
         copied.has_failed, copied.outages = self.has_failed, dict(self.outages)
         copied._parts, copied._searches = dict(self._parts), dict(self._searches)
         return copied
@@ -155,29 +159,29 @@ class BulkCalls:
         splits = any(each in self._searches and self._searches[each].splits for each in group)
         self._begin_search(Search(self.candidates_in(group), error, splits=splits))
 
-    def begin_probe(self, position: int, probe: Probe) -> None:
-        self._probing[position] = probe
+    def begin_solo_call(self, position: int, solo_call: SoloCall) -> None:
+        self._solo_calls[position] = solo_call
         self.separate([position])
 
     def end_call(
         self, group: Sequence[int], *, has_succeeded: bool, is_outage: bool
-    ) -> Probe | None:
-        """Tell ``probes`` the result of a call. If the call was a probe, return that."""
+    ) -> SoloCall | None:
+        """Report the result of a call to ``outage_search``. Return it if it was a solo call."""
         first = group[0]
-        failed, probe = self._failed_calls.pop(first, None), self._probing.pop(first, None)
+        failed, solo_call = self._failed_calls.pop(first, None), self._solo_calls.pop(first, None)
         if is_outage:
             self._failed_calls[first] = group
-        if probe is not None:
-            self.probes.record_probe(first, probe.step, has_succeeded=has_succeeded)
-            if has_succeeded and probe.error is not None:
-                self.probes.record_split()
-                self.halve([each for each in probe.group if each != first], probe.error)
+        if solo_call is not None:
+            self.outage_search.record_solo_call(first, solo_call.step, has_succeeded=has_succeeded)
+            if has_succeeded and solo_call.error is not None:
+                self.outage_search.record_split()
+                self.halve([each for each in solo_call.group if each != first], solo_call.error)
         elif has_succeeded:
             is_repeated = failed is not None and set(failed).issubset(group)
-            self.probes.record_success(group, is_repeated=is_repeated)
+            self.outage_search.record_success(group, is_repeated=is_repeated)
         else:
-            self.probes.record_failure(group)
-        return probe
+            self.outage_search.record_failure(group)
+        return solo_call
 
     def candidates_in(self, group: Sequence[int]) -> Sequence[int]:
         """Return the records of a failed call that can have caused the failure."""
@@ -209,6 +213,6 @@ class BulkCalls:
         return {at: each.error for at, each in self._searches.items() if each.error is not None}
 
     def forget_errors(self) -> None:
-        self._probing.clear()
+        self._solo_calls.clear()
         for search in self._searches.values():
             search.error = None

@@ -64,7 +64,7 @@ class Picker:
         it only uses up the mapping's retries.
         """
         budget = self._budget
-        if not budget.is_first or budget.overrun.abandons_calls:
+        if not budget.is_first or budget.timeout_strategy.abandons_calls:
             return 0
         if self._bulk is not None and self._bulk.has_failed:
             # The note keeps the progress of the search, so it need not risk a timeout.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from shardlane.batch.deadline.budget import Budget
+from shardlane.batch.deadline.budget import TimeBudget
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.scheduling.schedule import Schedule
 from shardlane.handling.settlement import Settlement
@@ -39,7 +39,7 @@ class Results:
         records: EventRecords,
         schedule: Schedule,
         settlement: Settlement,
-        budget: Budget,
+        budget: TimeBudget,
         earlier_attempts: Mapping[int, tuple[int, float]],
     ) -> None:
         self.records = records

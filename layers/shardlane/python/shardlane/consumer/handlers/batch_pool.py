@@ -12,7 +12,7 @@ from shardlane.consumer.channel.held_record import HeldRecord
 from shardlane.consumer.channel.plan import WorkerPlan
 from shardlane.consumer.channel.progress import Delivery, ShardProgress
 from shardlane.consumer.handlers.batch_worker import BatchWorker
-from shardlane.consumer.handlers.failures import Failures
+from shardlane.consumer.handlers.failures import WorkerFailures
 from shardlane.consumer.handlers.pools import TaskWorkers, contained_in
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import DaemonPool, contained
@@ -26,7 +26,7 @@ class BatchWorkers(TaskWorkers):
     def __init__(
         self,
         channel: BatchChannel,
-        failures: Failures,
+        failures: WorkerFailures,
         call: Call,
         slots: list[Slot],
         plan: WorkerPlan,

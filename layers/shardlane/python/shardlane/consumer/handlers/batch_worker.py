@@ -1,6 +1,6 @@
 """Collects the records of one lane into batches and passes them on, one call at a time.
 
-A batch normally takes one call. The shared ``rules`` and ``probes`` decide about further ones.
+A batch normally takes one call. The shared ``rules`` and ``bulk_outages`` decide on others.
 """
 
 from __future__ import annotations
@@ -15,10 +15,16 @@ from typing import NamedTuple
 from shardlane.consumer.channel.batches import BatchChannel
 from shardlane.consumer.channel.plan import WorkerPlan
 from shardlane.consumer.channel.progress import MAX_DRAIN_POSTPONEMENTS, Delivery, ShardProgress
-from shardlane.consumer.handlers.failures import Failures
+from shardlane.consumer.handlers.failures import WorkerFailures
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import Signal
-from shardlane.handling.probes import PROBE_AFTER_S, Probes, Step, Suspicion, first_of_random_key
+from shardlane.handling.bulk_outages import (
+    SOLO_CALL_AFTER_S,
+    BulkOutageHistory,
+    BulkOutageSearch,
+    OutageStep,
+    first_of_random_key,
+)
 from shardlane.handling.rules import partial_result
 from shardlane.policy import PartialFailure
 
@@ -30,12 +36,12 @@ _REJECTION_PAUSE_S = 0.5
 _HALT_CHECK_S = 0.25
 
 
-class _Probe(NamedTuple):
+class _WorkerSoloCall(NamedTuple):
     """A record of a failed call that is passed alone. The rest of that call is next in line."""
 
     call: list[Delivery]
     record: Delivery
-    step: Step
+    step: OutageStep
     halves: bool
     """Whether a success halves the rest. After a long wait, the outage may simply have ended."""
 
@@ -45,8 +51,8 @@ class _Batch:
     """The remaining work on one batch."""
 
     calls: deque[list[Delivery]]
-    probes: Probes
-    probe: _Probe | None = None
+    outage_search: BulkOutageSearch
+    solo_call: _WorkerSoloCall | None = None
     waiting: Sequence[Delivery] = ()
     """The call that failed like an outage and is repeated next."""
     first_failure: tuple[list[Delivery], Exception] | None = None
@@ -59,9 +65,11 @@ class _Batch:
     def split(self, call: list[Delivery], at: int) -> None:
         self.calls.extendleft((call[at:], call[:at]))
 
-    def begin_probe(self, probe: _Probe) -> None:
-        self.probe = probe
-        self.calls.extendleft(([x for x in probe.call if x is not probe.record], [probe.record]))
+    def begin_solo_call(self, solo_call: _WorkerSoloCall) -> None:
+        self.solo_call = solo_call
+        self.calls.extendleft(
+            ([x for x in solo_call.call if x is not solo_call.record], [solo_call.record])
+        )
 
 
 @dataclass(eq=False, kw_only=True)
@@ -71,7 +79,7 @@ class BatchWorker:
     channel: BatchChannel
     lane: int
     plan: WorkerPlan
-    failures: Failures
+    failures: WorkerFailures
     slot: Slot
     draw: Callable[[], float]
     attempt: Callable[[Sequence[Delivery]], Awaitable[Exception | None]]
@@ -84,7 +92,7 @@ class BatchWorker:
         """These records are retried alone, so that they cannot make another batch fail."""
         self._rejections = 0
         """Consecutive calls in which the sink rejected every record with an outage error."""
-        self._suspicion = Suspicion()
+        self._outage_history = BulkOutageHistory()
         self._next_lone_retry_s = self._next_call_s = -inf
         self._outages = self._handled_at_outage = 0
         """Calls of ``_delay_next_call`` since a record was handled in any lane."""
@@ -136,7 +144,7 @@ class BatchWorker:
         if self.plan.unique_keys:  # A parked key's records must still share a transaction.
             deliveries = await self.failures.screen(deliveries)
         calls = _calls_of(deliveries, unique_keys=self.plan.unique_keys)
-        batch = _Batch(deque(calls), Probes(self._suspicion))
+        batch = _Batch(deque(calls), BulkOutageSearch(self._outage_history))
         while batch.calls:
             if (wait_s := self._next_call_s - self._clock_s()) > 0:
                 await self._back_off(batch, wait_s, self._outages)
@@ -150,7 +158,7 @@ class BatchWorker:
                     await self._make_call(batch, call)
             elif call := await self.failures.screen(call):
                 await self._make_call(batch, call)
-        batch.probes.end_batch()
+        batch.outage_search.end_batch()
         if batch.first_failure is not None:
             call, error = batch.first_failure
             if all(each.state == "settled" and not each.failures for each in call):
@@ -161,13 +169,13 @@ class BatchWorker:
         error = await self.attempt(call)
         if error is not None:
             failures.log.check_transaction(error)
-        probe = self._tell_probes(batch, call, error)
+        solo_call = self._report_to_search(batch, call, error)
         if error is None:
             batch.waits, batch.sink_works, self._next_lone_retry_s = 0, True, -inf
             self._rejections = 0
             await failures.finish_all(call)
-            if probe and probe.halves:
-                batch.probes.record_split()
+            if solo_call and solo_call.halves:
+                batch.outage_search.record_split()
                 batch.split(rest := batch.calls.popleft(), len(rest) // 2)
         elif self.channel.stopped or self.slot.timed_out:
             self.channel.stop()
@@ -180,10 +188,14 @@ class BatchWorker:
                 self._delay_next_call(next(iter(result.failed.values())))
             if self._rejections > _MAX_REJECTIONS:
                 await asyncio.sleep(_REJECTION_PAUSE_S)
-        elif probe and probe.step is Step.PROBE_SINK and failures.policies.is_outage(error):
-            await failures.screening.end_call(probe.record)
-            batch.calls[0] = batch.waiting = probe.call  # Its record is not blamed.
-            await self._wait(batch, probe.call, error)
+        elif (
+            solo_call
+            and solo_call.step is OutageStep.CHECK_SINK
+            and failures.policies.is_outage(error)
+        ):
+            await failures.screening.end_call(solo_call.record)
+            batch.calls[0] = batch.waiting = solo_call.call  # Its record is not blamed.
+            await self._wait(batch, solo_call.call, error)
         elif len(call) == 1:
             self._failed_alone.add(call[0])
             if failures.policies.is_outage(error):
@@ -197,23 +209,23 @@ class BatchWorker:
                 batch.failing_since_s = began_s
             await self._repeat(batch, call, error)
 
-    def _tell_probes(
+    def _report_to_search(
         self, batch: _Batch, call: list[Delivery], error: Exception | None
-    ) -> _Probe | None:
-        """Report the result of a call. If the call was a probe, return that."""
-        probe, waiting, first = batch.probe, batch.waiting, call[0]
-        batch.probe, batch.waiting = None, ()
-        if probe is not None and probe.record is first:
-            batch.probes.record_probe(first, probe.step, has_succeeded=error is None)
-            return probe
+    ) -> _WorkerSoloCall | None:
+        """Report the result of a call. If the call was a solo call, return that."""
+        solo_call, waiting, first = batch.solo_call, batch.waiting, call[0]
+        batch.solo_call, batch.waiting = None, ()
+        if solo_call is not None and solo_call.record is first:
+            batch.outage_search.record_solo_call(first, solo_call.step, has_succeeded=error is None)
+            return solo_call
         if first.shard.is_redrive:
             return None
         if error is not None:
-            batch.probes.record_failure(call)
+            batch.outage_search.record_failure(call)
         else:
             is_outage, earlier = self.failures.policies.is_outage, first.first_error
             is_retry = first in self._failed_alone and earlier is not None and is_outage(earlier)
-            batch.probes.record_success(call, is_repeated=is_retry or call == waiting)
+            batch.outage_search.record_success(call, is_repeated=is_retry or call == waiting)
         return None
 
     def _delay_next_call(self, error: Exception) -> None:
@@ -230,25 +242,27 @@ class BatchWorker:
 
     async def _repeat(self, batch: _Batch, call: list[Delivery], error: Exception) -> None:
         """Schedule the records of a call that failed as a whole."""
-        is_invalid, step = isinstance(error, PartialFailure), batch.probes.next_step
-        has_waited = self._clock_s() - batch.failing_since_s >= PROBE_AFTER_S
+        is_invalid, step = isinstance(error, PartialFailure), batch.outage_search.next_step
+        has_waited = self._clock_s() - batch.failing_since_s >= SOLO_CALL_AFTER_S
         if not (is_invalid or self.failures.policies.is_outage(error)):
             batch.split(call, len(call) // 2)
-        elif call[0].shard.is_redrive:  # Parked records wait in the lot, and not here.
+        elif call[0].shard.is_redrive:  # ParkedBehind records wait in the lot, and not here.
             batch.split(call, len(call) // 2 if batch.sink_works and not is_invalid else 1)
-        elif is_invalid or (step is Step.WAIT and not has_waited):
+        elif is_invalid or (step is OutageStep.WAIT and not has_waited):
             batch.calls.appendleft(call)
             batch.waiting = call
             await self._wait(batch, call, error)
-        elif step is Step.PROBE_RECORD:
-            batch.begin_probe(_Probe(call, call[0], step, halves=True))
+        elif step is OutageStep.CHECK_RECORD:
+            batch.begin_solo_call(_WorkerSoloCall(call, call[0], step, halves=True))
         elif has_waited:
-            batch.probes.record_wait()
-            batch.begin_probe(_Probe(call, call[0], Step.PROBE_RECORD, halves=False))
+            batch.outage_search.record_wait()
+            batch.begin_solo_call(
+                _WorkerSoloCall(call, call[0], OutageStep.CHECK_RECORD, halves=False)
+            )
             await self._wait(batch, call, error)
         else:
             index = first_of_random_key([each.order_key for each in call], self.draw())
-            batch.begin_probe(_Probe(call, call[index], step, halves=True))
+            batch.begin_solo_call(_WorkerSoloCall(call, call[index], step, halves=True))
 
     async def _wait(self, batch: _Batch, call: list[Delivery], error: Exception) -> None:
         batch.waits, batch.sink_works = batch.waits + 1, False

@@ -16,7 +16,13 @@ from shardlane.consumer.channel.core import Channel
 from shardlane.consumer.channel.held_record import snapshot
 from shardlane.consumer.channel.progress import MAX_DRAIN_POSTPONEMENTS, Delivery, ShardProgress
 from shardlane.consumer.handlers.failure_log import FailureLog
-from shardlane.consumer.handlers.screening import Fail, Objection, Parked, Postpone, screening_of
+from shardlane.consumer.handlers.screening import (
+    Fail,
+    Objection,
+    ParkedBehind,
+    Postpone,
+    screening_of,
+)
 from shardlane.consumer.parking.parts import ParkingParts
 from shardlane.consumer.parking.timeouts import HOLD_MS
 from shardlane.consumer.stats import Counters
@@ -41,7 +47,7 @@ _DueTimes = dict[tuple[int, int], float]
 """When the rejected records of one call are retried, by policy and number of failures."""
 
 
-class Failures:
+class WorkerFailures:
     """Runs on the event loop."""
 
     def __init__(
@@ -124,7 +130,7 @@ class Failures:
 
     async def _keep_from_handler(self, delivery: Delivery, objection: Objection) -> None:
         match objection:
-            case Parked():
+            case ParkedBehind():
                 self._counters.parked += 1
                 self.log.warn("%s was parked behind its key, without a handler call", str(delivery))
                 self._channel.settle(delivery)

@@ -1,7 +1,8 @@
 """Runs the handlers of single records in threads or in tasks.
 
-Every worker follows the same steps: take a record from the channel, let ``Failures.start`` check it
-if necessary, call the handler, and settle the record or pass its error to ``Failures.finish``.
+Every worker follows the same steps: take a record from the channel, let ``WorkerFailures.start``
+check it if necessary, call the handler, and settle the record or pass its error to
+``WorkerFailures.finish``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 from shardlane.consumer.channel.core import Channel
 from shardlane.consumer.channel.held_record import HeldRecord
 from shardlane.consumer.channel.progress import ShardProgress
-from shardlane.consumer.handlers.failures import Failures
+from shardlane.consumer.handlers.failures import WorkerFailures
 from shardlane.consumer.supervision.gate import gate_of_loop
 from shardlane.consumer.supervision.watchdog import Slot
 from shardlane.consumer.threads import Signal, Turnstile, contained, loop_clock
@@ -57,7 +58,9 @@ class WorkerPool(Protocol):
 class ThreadWorkers:
     """Uses daemon threads, so that a handler that never returns cannot keep the process alive."""
 
-    def __init__(self, channel: Channel, failures: Failures, call: Call, slots: list[Slot]) -> None:
+    def __init__(
+        self, channel: Channel, failures: WorkerFailures, call: Call, slots: list[Slot]
+    ) -> None:
         self._channel = channel
         self._failures = failures
         self._call = call
@@ -154,7 +157,9 @@ class ThreadWorkers:
 class TaskWorkers:
     """Runs async handlers on the event loop."""
 
-    def __init__(self, channel: Channel, failures: Failures, call: Call, slots: list[Slot]) -> None:
+    def __init__(
+        self, channel: Channel, failures: WorkerFailures, call: Call, slots: list[Slot]
+    ) -> None:
         self._channel = channel
         self._failures = failures
         self._call = call

@@ -1,7 +1,7 @@
 """Decides whether a record may reach the handler.
 
-A check returns None to call the handler, or an ``Objection``, which ``Failures`` carries out. A
-record is kept from the handler if:
+A check returns None to call the handler, or an ``Objection``, which ``WorkerFailures`` carries out.
+A record is kept from the handler if:
 
 1. Its key is parked. The record is then parked behind it (``check_key``).
 2. Its key function raised (``check_key``).
@@ -30,7 +30,7 @@ from shardlane.policy import Action, Park
 
 
 @dataclass(frozen=True, slots=True)
-class Parked:
+class ParkedBehind:
     """The record has been parked behind its key."""
 
 
@@ -50,7 +50,7 @@ class Fail:
     error: Exception
 
 
-Objection = Parked | Postpone | Fail
+Objection = ParkedBehind | Postpone | Fail
 
 _UNTIL_REDRIVE_ENDS = Postpone(50.0, ends_soon=True)
 _UNTIL_KEY_CAN_BE_PARKED = Postpone(500.0)
@@ -193,7 +193,7 @@ class LotScreening(Screening):
             upcoming = self._channel.beside(delivery, batch)
             async with parking_ahead(upcoming, self._redriver, self._settlement.start):
                 await self._park_behind(key, delivery, batch)
-        return Parked() if delivery.parked else await super().check_key(delivery, batch)
+        return ParkedBehind() if delivery.parked else await super().check_key(delivery, batch)
 
     def _upcoming_keys(self, batch: Sequence[Delivery]) -> Iterator[str]:
         for each in chain(batch, self._channel.upcoming()):

@@ -41,7 +41,7 @@ HOLD_MS = 30_000
 """With ``SKEW_MS``, this lets the old process miss three renewals of its hold."""
 _PARTS = 100
 """Into how many calls a batch is divided. Halving would cost a process for every step."""
-_PROBE_S = 5.0
+_CANARY_WAIT_S = 5.0
 """How long a record that hung waits for another record to start."""
 _MAX_HANGS = 100
 _WRITE_ATTEMPTS = 3
@@ -183,7 +183,7 @@ class Timeouts:
         if self.channel.handled > note.handled:
             return False
         since_s = note.waiting_since_s.setdefault(hang, now_s)
-        return now_s < since_s + _PROBE_S or any(slot.call for slot in self.slots)
+        return now_s < since_s + _CANARY_WAIT_S or any(slot.call for slot in self.slots)
 
     def is_cause(self, delivery: Delivery, hang: HungCall) -> bool:
         """Return whether other records succeeded both before and after this one hung alone."""
@@ -192,7 +192,7 @@ class Timeouts:
     async def delete_obsolete_notes(self) -> None:
         """Delete each note once its records are settled. Runs until it is cancelled."""
         while True:
-            await asyncio.sleep(_PROBE_S)
+            await asyncio.sleep(_CANARY_WAIT_S)
             for shard, note in list(self._inherited.items()):
                 number, sub = shard.mark or ("-1", 0)
                 if shard.closed:

@@ -12,7 +12,7 @@ from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.handling.rules import DRAIN_FACTOR
 from shardlane.parking.keys import is_crash_or_hang
 from shardlane.parking.redrive.held_keys import HeldKeys
-from shardlane.parking.redrive.hold import PAGE_BYTES, Failure, Hold
+from shardlane.parking.redrive.hold import PAGE_BYTES, Hold, RedriveFailure
 from shardlane.parking.redrive.requests import MAX_CONCURRENT_KEYS
 from shardlane.parking.stores import MOST_BEHIND
 from shardlane.policy import Policies
@@ -138,7 +138,7 @@ class Claims:
         held, failure = self.held, (reason_of(error), self.policies.traceback(error))
         held.report.log_failure(hold.page[0], error, *failure)
         held.failed(hold)
-        held.for_each([hold], lambda each: each.fail(Failure(*failure), held.timer.now_ms()))
+        held.for_each([hold], lambda each: each.fail(RedriveFailure(*failure), held.timer.now_ms()))
 
     def _size(self, hold: Hold) -> int:
         """Return how many records of the key one claim may have."""

@@ -66,7 +66,7 @@ class Redriven:
     """The record at which the redrive stopped, without its payload."""
 
 
-class Failure(NamedTuple):
+class RedriveFailure(NamedTuple):
     """Why a record stays parked."""
 
     reason: str
@@ -167,7 +167,7 @@ class Hold:
 
     def fail(
         self,
-        failure: Failure,
+        failure: RedriveFailure,
         now_ms: float,
         *,
         others_succeed: bool = False,

@@ -23,7 +23,7 @@ from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.records import Parked
 from shardlane.parking.redrive.claims import Claims
 from shardlane.parking.redrive.held_keys import HeldKeys
-from shardlane.parking.redrive.hold import BulkCallFailed, Failure, FunctionError, Hold
+from shardlane.parking.redrive.hold import BulkCallFailed, FunctionError, Hold, RedriveFailure
 from shardlane.parking.redrive.hold import End as End
 from shardlane.parking.redrive.hold import Redriven as Redriven
 from shardlane.parking.redrive.report import RunReport
@@ -45,11 +45,11 @@ MAX_ATTEMPTS = 3
 """Limits an explicit ``attempts``, so that keys which are down do not use up a run."""
 
 
-class _Outcome(NamedTuple):
+class _KeyResult(NamedTuple):
     """What the results of a claim mean for one key."""
 
     settled: int
-    failure: Failure | None
+    failure: RedriveFailure | None
     """The failure of the record that follows the settled ones."""
 
 
@@ -176,7 +176,7 @@ class Redrive:
         self._timer.end_step()
         claimed, self._claims.current = self._claims.current, []
         self._is_over |= not results
-        outcomes, start = dict[Hold, _Outcome](), 0
+        outcomes, start = dict[Hold, _KeyResult](), 0
         for hold, count in claimed:
             outcomes[hold] = self._judge(hold, results, range(start, start + count))
             start += count
@@ -229,7 +229,9 @@ class Redrive:
         max_keys = MAX_REPORTED_KEYS if scope.hashes is None else None
         return self._report.response(self.error, max_keys)
 
-    def _judge(self, hold: Hold, results: Mapping[int, Exception | None], span: range) -> _Outcome:
+    def _judge(
+        self, hold: Hold, results: Mapping[int, Exception | None], span: range
+    ) -> _KeyResult:
         settled, failure = 0, None
         for index in span:
             if index not in results:
@@ -246,11 +248,11 @@ class Redrive:
             if first is None or self.policies.is_expected(first):
                 self._held.succeeded(hold)
         if failure is None:
-            return _Outcome(settled, None)
+            return _KeyResult(settled, None)
         reason, traceback = self._describe(failure)
         self._report.log_failure(hold.page[settled], failure, reason, traceback)
         self._held.failed(hold)
-        return _Outcome(settled, Failure(reason, traceback, self._is_outage(failure)))
+        return _KeyResult(settled, RedriveFailure(reason, traceback, self._is_outage(failure)))
 
     def _is_outage(self, error: BaseException | None) -> bool:
         if isinstance(error, BulkCallFailed | FunctionError):
@@ -268,7 +270,7 @@ class Redrive:
             reason = f"{name}: in a call with up to {size} records{colon}{message}"
         return reason, self.policies.traceback(error)
 
-    def _store(self, hold: Hold, outcome: _Outcome) -> None:
+    def _store(self, hold: Hold, outcome: _KeyResult) -> None:
         """Write one key's outcome to the table. Several keys are written at the same time."""
         hold.remove(outcome.settled)
         hold.report.handled += outcome.settled

@@ -1,6 +1,6 @@
 """What happens to a call that is still running at the deadline.
 
-``Runner`` chooses one of two modes for a batch. In Lambda, the default is ``EndProcess``, because
+``Runner`` chooses a strategy for each batch. In Lambda, the default is ``EndProcess``, because
 an interrupted call can leave a transaction half done. ``Interrupt`` applies with
 ``interrupt_on_timeout``, and outside Lambda, where no timeout ends the process.
 """
@@ -23,7 +23,7 @@ CreateWatch = Callable[..., AbstractContextManager[None]]
 """Takes the time until the timeout, and a function to call shortly before it."""
 
 
-class _Mode:
+class _Strategy:
     def __init__(self, clock: Clock, deadline: Deadline, invocation: Invocation) -> None:
         self.clock = clock
         self.deadline = deadline
@@ -39,7 +39,7 @@ class _Mode:
         return None
 
 
-class EndProcess(_Mode):
+class EndProcess(_Strategy):
     """Waits for every call. A watchdog saves a note before the timeout ends the process.
 
     A timeout acknowledges nothing, so a call starts only if it is expected to finish. The batches
@@ -78,7 +78,7 @@ class EndProcess(_Mode):
         self.invocation.defer(sequence_number)
 
 
-class Interrupt(_Mode):
+class Interrupt(_Strategy):
     """Interrupts, cancels or abandons a call halfway through the margin, and still responds.
 
     An overrun does not cost the invocation's progress, so none of those precautions is needed.
@@ -104,4 +104,4 @@ class Interrupt(_Mode):
         pass
 
 
-Overrun = EndProcess | Interrupt
+TimeoutStrategy = EndProcess | Interrupt

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from tests.support.entries import entry, reported
 
-HANDLER = Path(__file__).parents[2] / "functions/probe/handler.py"
+HANDLER = Path(__file__).parents[2] / "functions/verification/handler.py"
 
 
 def test_an_outage_causes_one_retry_however_late_its_record_arrives(monkeypatch, tmp_path):
