@@ -4,7 +4,7 @@
 shardlane``, ``shardlane → standard library and Powertools``, ``stacks`` nothing of the others but
 the settings' field names. In ``shardlane`` boto3 is loaded where it is needed and not before: no
 module that a handler or a user names reaches it by imports at the top level. ``shardlane.parking``
-imports nothing from modules that import it.
+imports nothing from ``shardlane.handling`` or from modules that import it.
 """
 
 from __future__ import annotations
@@ -138,7 +138,18 @@ def breaches(root: Path) -> Iterator[str]:
                     yield f"{path.relative_to(root)}:{line}: must not import {module}"
         if rule.lazily:
             yield from eager_breaches(top_level_imports(root, rule), rule)
-    yield from mutual_imports(import_graph(root / LIBRARY), "shardlane.parking")
+    graph = import_graph(root / LIBRARY)
+    yield from imports_between(graph, "shardlane.parking", "shardlane.handling")
+    yield from mutual_imports(graph, "shardlane.parking")
+
+
+def imports_between(graph: Mapping[str, Sequence[str]], package: str, other: str) -> Iterator[str]:
+    """Yield each import from ``package`` to ``other``, including those under ``TYPE_CHECKING``."""
+    for module, imported in sorted(graph.items()):
+        if f"{module}.".startswith(f"{package}."):
+            for name in imported:
+                if f"{name}.".startswith(f"{other}."):
+                    yield f"{module}: must not import {name}"
 
 
 def mutual_imports(graph: Mapping[str, Sequence[str]], package: str) -> Iterator[str]:

@@ -11,7 +11,7 @@ from botocore.exceptions import ClientError
 
 from shardlane import FailurePolicy, ParkingLot, Record
 from shardlane.clock import SystemClock
-from shardlane.parking.redrive.run import Redrive
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.policy import Policies

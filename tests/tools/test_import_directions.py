@@ -112,3 +112,9 @@ class C:
         ("lazy", False),
         (".", True),
     ]
+
+
+def test_an_import_against_the_direction_of_two_packages_is_reported():
+    graph = {"a.low.x": ["a.high.y", "a.higher"], "a.high.y": ["a.low.x"], "a.lower": ["a.high"]}
+    found = import_directions.imports_between(graph, "a.low", "a.high")
+    assert list(found) == ["a.low.x: must not import a.high.y"]

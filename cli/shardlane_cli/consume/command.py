@@ -34,7 +34,7 @@ from shardlane.consumer import (
 )
 from shardlane.errors import HandlerTimeout, SettingsError, ShardlaneError
 from shardlane.parking.operations import iter_keys
-from shardlane.parking.redrive.run import End
+from shardlane.parking.redrive.hold import End
 from shardlane.policy import OnFailure
 from shardlane.support.validation import check_integer, check_number
 from shardlane_cli import compat

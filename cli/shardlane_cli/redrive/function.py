@@ -12,7 +12,7 @@ from botocore.exceptions import ClientError
 
 from shardlane.errors import ShardlaneError
 from shardlane.parking.operations import find_keys
-from shardlane.parking.redrive.run import redrive_event
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import ParkedKey
 from shardlane_cli import compat
 from shardlane_cli.common.aws import Clients, FunctionFailed, code_of, invoke, redrive_report

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.handling.order_key import EarlierRecordParked
 from shardlane.parking.dynamodb.table import Table
 from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import key_hash
+from shardlane.policy import EarlierRecordParked
 from shardlane.support.tracebacks import reason_of
 from tests.cli.incident import (
     WORKER,

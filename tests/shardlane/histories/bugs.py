@@ -17,9 +17,9 @@ from shardlane.batch.state import Batch
 from shardlane.errors import StoreUnavailable
 from shardlane.formats import aggregate
 from shardlane.handling.limits.parking_limits import ParkingLimits
+from shardlane.handling.redrive import Redrive
 from shardlane.handling.settlement import Settlement
 from shardlane.parking.lot import Lookup, OpenLot, Settled
-from shardlane.parking.redrive.run import Redrive
 from shardlane.parking.stores import MemoryParkingStore, ParkedKey
 from shardlane.policy import Action, Verdict
 from shardlane.processor import KeyedBatchProcessor

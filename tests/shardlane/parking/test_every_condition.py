@@ -10,9 +10,9 @@ import pytest
 from aws_lambda_powertools.utilities.batch.exceptions import UnexpectedBatchTypeError
 
 from shardlane.batch.calls.dispatch import Dispatcher
-from shardlane.handling import settlement
 from shardlane.handling.limits import credit
 from shardlane.handling.limits.parking_limits import ParkingLimits
+from shardlane.parking import keys as parking_keys
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import ParkedKey
 from shardlane.parking.lot import OpenLot, Settled
@@ -729,7 +729,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         recovery.test_a_throttled_key_waits_no_longer_than_before_while_other_keys_succeed,
     ),
     "a batch drains more than it parks": (
-        settlement,
+        parking_keys,
         "DRAIN_FACTOR",
         1,
         rules.test_a_flowing_key_is_drained_by_its_own_batches,

@@ -77,6 +77,10 @@ class Park(Outcome):
     """
 
 
+class EarlierRecordParked(Park):
+    """A redriven record must wait for another parked key. As a ``Park``, it is never dropped."""
+
+
 class PartialFailure(Exception):
     """Raise this from a bulk handler if the sink accepted only some of the records.
 

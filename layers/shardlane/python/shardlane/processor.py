@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from shardlane.batch.redrive.claim_events import Results
     from shardlane.batch.redrive.parked_records import ParkedRecords
     from shardlane.batch.state import Batch
+    from shardlane.handling.redrive import Redrive
     from shardlane.parking.lot import ParkingLot
-    from shardlane.parking.redrive.run import Redrive
     from shardlane.record import Model
     from shardlane.telemetry import FailureLogger
 

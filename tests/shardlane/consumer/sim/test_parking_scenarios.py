@@ -15,7 +15,7 @@ from shardlane.consumer import (
 )
 from shardlane.consumer.channel.plan import WorkerPlan
 from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.parking.redrive.run import End
+from shardlane.parking.redrive.hold import End
 from shardlane.parking.stores import (
     Behind,
     First,

@@ -9,7 +9,7 @@ from shardlane import FailurePolicy, ParkingLot
 from shardlane.consumer import by_key, workers
 from shardlane.parking.keys import Tries
 from shardlane.parking.operations import make_due
-from shardlane.parking.redrive.run import End
+from shardlane.parking.redrive.hold import End
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane_lab.virtual_time import wall_ms
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key

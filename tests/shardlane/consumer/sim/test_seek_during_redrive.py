@@ -6,7 +6,7 @@ import pytest
 
 from shardlane import Park
 from shardlane.consumer import Position, by_key, workers
-from shardlane.parking.redrive.run import Redrive
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.policy import Policies
 from shardlane_lab.virtual_time import wall_ms

@@ -9,9 +9,10 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, ParkingLot
 from shardlane.errors import HandlerTimeout, ParkingError, RedriveRefused
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.keys import HOUR_MS, MINUTE_MS, Tries
 from shardlane.parking.operations import make_due
-from shardlane.parking.redrive.run import Redrive, redrive_event
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.parking.stores import MOST_BEHIND, MemoryParkingStore, key_hash

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from shardlane.batch.redrive.loop import Redrives, Send
     from shardlane.batch.redrive.replay import Replay
     from shardlane.batch.runner import Runner
-    from shardlane.parking.redrive.run import Redrive
+    from shardlane.handling.redrive import Redrive
     from shardlane.policy import ParkingLotLike
     from shardlane.record import RawRecord, Record
     from shardlane.telemetry import FailureLogger

@@ -26,7 +26,7 @@ from shardlane.errors import HandlerTimeout, SettingsError
 from shardlane.handling.calls import Call
 from shardlane.handling.order_key import KeyFunction
 from shardlane.handling.rules import check_key_function
-from shardlane.parking.redrive.run import Redriven
+from shardlane.parking.redrive.hold import Redriven
 from shardlane.parking.stores import key_hash
 from shardlane.policy import OnFailure
 from shardlane.support.validation import check_callable, check_integer, check_number, invalid

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from shardlane.errors import BadRecord, ParkingError
-from shardlane.handling.rules import EarlierRecordParked
+from shardlane.policy import EarlierRecordParked
 from shardlane.record import Record
 from shardlane.support.tracebacks import note_missing_key
 

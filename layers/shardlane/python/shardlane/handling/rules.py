@@ -16,23 +16,17 @@ from typing import Final, NamedTuple
 from shardlane.errors import HandlerTimeout
 from shardlane.handling.calls import is_async
 from shardlane.handling.limits.state import LimitState
-from shardlane.policy import Park, PartialFailure, Policies
+from shardlane.policy import PartialFailure, Policies
 from shardlane.support.validation import invalid
 
 MAX_DROPPED_PERCENT: Final = 30
 MIN_DROPPED_KEYS: Final = 5
-DRAIN_FACTOR: Final = 2
-"""A batch redrives this many records of a flowing key for each one that it parks."""
 
 OVERTAKEN_WARNING: Final = (
     "PartialFailure named a record, and the sink accepted a later record of the same key in that "
     "call, out of order. The later record is passed again. Set unique_keys=True to prevent this."
 )
 _BROKEN_HANDLER = "no record succeeds; fix the handler, or add this error's class to on_failure"
-
-
-class EarlierRecordParked(Park):
-    """A redriven record must wait for another parked key. As a ``Park``, it is never dropped."""
 
 
 def check_key_function(key: object) -> None:

@@ -12,7 +12,7 @@ from shardlane.handling.limits.max_wait import BlockedDeliveries, BlockingRecord
 from shardlane.handling.limits.parking_limits import Candidate, ParkingLimits, is_unexplained
 from shardlane.handling.limits.parking_limits import record_id as record_id
 from shardlane.handling.limits.state import LimitState
-from shardlane.handling.rules import DRAIN_FACTOR, DropLimit
+from shardlane.handling.rules import DropLimit
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
 
@@ -112,6 +112,8 @@ class Settlement:
     def start(self, records: Sequence[Record]) -> Settled:
         """Park records behind their parked key. If the result says that the key was lifted, the
         remaining records must be handled."""
+        from shardlane.parking.keys import DRAIN_FACTOR
+
         assert self.lot is not None  # Only a policy with a lot parks keys.
         settled, key = self.lot.park_behind(records), records[0].order_key
         seen = None if self._found is None else self._found.keys.get(key)

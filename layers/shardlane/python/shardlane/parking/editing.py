@@ -16,12 +16,12 @@ from typing import Any, TypeVar
 
 from shardlane.clock import Clock, SystemClock
 from shardlane.errors import ShardlaneError
-from shardlane.handling.rules import EarlierRecordParked
 from shardlane.parking.keys import SKEW_MS, UNTRIED, ParkedKey
 from shardlane.parking.lot import BEHIND, OpenLot, ParkingLot
 from shardlane.parking.records import Parked, new_token
 from shardlane.parking.redrive.selection import move_hint
 from shardlane.parking.stores import ParkingStore
+from shardlane.policy import EarlierRecordParked
 
 T = TypeVar("T")
 

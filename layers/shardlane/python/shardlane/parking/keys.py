@@ -21,6 +21,8 @@ MAX_SPREAD_MS = 40_000
 MAX_HINT_LEVEL = 6
 MAX_BATCH_TRIES = 2
 """After this many failed redrives, batches leave a key to the schedule."""
+DRAIN_FACTOR = 2
+"""A batch redrives this many records of a flowing key for each one that it parks."""
 SKEW_MS = 60_000
 """A hold outlasts its work by this margin, because another machine's clock evaluates it."""
 BATCH_HOLDER = "batch#"

@@ -1,4 +1,8 @@
-"""The public import path of the names that are needed to use or implement a parking store."""
+"""The public import path of the store interface and of the in-memory store for tests.
+
+DynamoDB is the only production store. The commands cannot read another store, and the notes of
+Lambda deliveries and a worker's lease checks rely on more than this interface describes.
+"""
 
 from shardlane.parking.contract import (
     MAX_LOOKUP_KEYS,

@@ -18,7 +18,7 @@ from shardlane.parking.redrive.hold import BulkCallFailed
 from shardlane.policy import Action, Drop, PartialFailure, Verdict
 
 if TYPE_CHECKING:
-    from shardlane.parking.redrive.run import Redrive
+    from shardlane.handling.redrive import Redrive
 
 MAX_CANDIDATES = 20_000
 

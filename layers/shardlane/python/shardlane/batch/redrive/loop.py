@@ -16,8 +16,8 @@ from shardlane.support.validation import check_integer
 
 if TYPE_CHECKING:
     from shardlane.batch.redrive.claim_events import Results
+    from shardlane.handling.redrive import Redrive
     from shardlane.parking.keys import ParkedKey
-    from shardlane.parking.redrive.run import Redrive
     from shardlane.parking.redrive.scope import KeyScope
     from shardlane.telemetry import BatchMetrics
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from shardlane.batch.deadline.watchdog import is_managed
 from shardlane.clock import START_SHARE, Clock, remaining_ms
 from shardlane.errors import RedriveRefused
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.events import REDRIVE, SKIP_REV, STREAM, parse_request
-from shardlane.parking.redrive.run import Redrive
 from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.policy import ParkingLotLike, Policies
@@ -35,7 +35,7 @@ def open_redrive(
     fields, policies, clock = entries[0][OURS][REDRIVE], runner.policies, runner.clock
     options = _options(runner, metrics)
     if isinstance(fields, dict) and fields.keys() == {"consumer", "key_hash", "holder"}:
-        from shardlane.parking.redrive.compat import ExternalRedrive
+        from shardlane.batch.redrive.compat import ExternalRedrive
 
         lot = _lot_of(policies, fields["consumer"])
         return ExternalRedrive(lot, policies, _limits(clock, context), entry=entries[0], **options)

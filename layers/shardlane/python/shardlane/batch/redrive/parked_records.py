@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from shardlane.batch.powertools import Processed
     from shardlane.batch.redrive.replay import Replay
     from shardlane.batch.runner import Runner
-    from shardlane.parking.redrive.run import Redrive
+    from shardlane.handling.redrive import Redrive
     from shardlane.record import RawRecord, Record
 
 

@@ -20,7 +20,7 @@ from shardlane.policy import Action, Policies
 from shardlane.record import OURS, Record, stream_order
 
 if TYPE_CHECKING:
-    from shardlane.parking.redrive.run import Redrive
+    from shardlane.handling.redrive import Redrive
 
 
 class Replay:

@@ -22,10 +22,11 @@ from shardlane.consumer.stats import Counters, ParkingStats
 from shardlane.consumer.supervision.stall import HANGING_AFTER_S
 from shardlane.consumer.threads import Signal, loop_caller
 from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.operations import iter_keys
+from shardlane.parking.redrive.hold import Redriven
 from shardlane.parking.redrive.interval import RunInterval
-from shardlane.parking.redrive.run import Redrive, Redriven
 from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.policy import Policies

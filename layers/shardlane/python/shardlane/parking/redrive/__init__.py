@@ -1,4 +1,4 @@
-"""Passes parked records to a handler again, in the order of each key. Start with ``run``."""
+"""Selects, holds and reads the parked keys of a redrive, for ``handling/redrive.py``."""
 
 from shardlane.parking.events import redrive_event
 

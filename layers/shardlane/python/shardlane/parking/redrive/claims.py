@@ -9,8 +9,7 @@ import math
 from dataclasses import dataclass
 
 from shardlane.errors import ParkingError, StoreUnavailable
-from shardlane.handling.rules import DRAIN_FACTOR
-from shardlane.parking.keys import is_crash_or_hang
+from shardlane.parking.keys import DRAIN_FACTOR, is_crash_or_hang
 from shardlane.parking.redrive.held_keys import HeldKeys
 from shardlane.parking.redrive.hold import PAGE_BYTES, Hold, RedriveFailure
 from shardlane.parking.redrive.requests import MAX_CONCURRENT_KEYS

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shardlane.errors import RedriveRefused
+from shardlane.handling.redrive import Redrive
 from shardlane.parking.events import REDRIVE
 from shardlane.parking.records import place_of
-from shardlane.parking.redrive.run import Redrive
 from shardlane.record import OURS, RawRecord, Record
 
 

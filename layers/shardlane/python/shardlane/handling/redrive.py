@@ -18,14 +18,11 @@ from shardlane.errors import HandlerTimeout, ParkingError, StoreUnavailable
 from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import DropLimit
 from shardlane.handling.throttling import WINDOW_S, ExtraAttempts, is_quick_outage
-from shardlane.parking.events import redrive_event as redrive_event
 from shardlane.parking.keys import SKEW_MS, ParkedKey
 from shardlane.parking.records import Parked
 from shardlane.parking.redrive.claims import Claims
 from shardlane.parking.redrive.held_keys import HeldKeys
 from shardlane.parking.redrive.hold import BulkCallFailed, FunctionError, Hold, RedriveFailure
-from shardlane.parking.redrive.hold import End as End
-from shardlane.parking.redrive.hold import Redriven as Redriven
 from shardlane.parking.redrive.report import RunReport
 from shardlane.parking.redrive.requests import Overlap, RedriveLot
 from shardlane.parking.redrive.scope import KeyScope
