@@ -115,47 +115,57 @@ class Runner:
         context: Any,
         source: SourceEvent | None,
     ) -> Batch:
-        """Process records from the stream."""
+        """Pass a batch from the stream to the handler, and return what happened to each record.
+
+        A record is *settled* once it is handled, parked or dropped. Lambda delivers the batch again
+        from the first record that is not. ``source`` is the function's whole event, which is known
+        only if the function has the ``entrypoint`` decorator.
+        """
+        # 1. Find the deadline, so that no record starts without the time to finish.
         strategy = self.timeout_strategy(context)
         records = self._records(entries)
         is_first = self.needs_whole_batch or strategy.is_first(records.sequence_numbers)
-        budget = self.budget(handler, strategy, is_first=is_first)
+        budget = self.time_budget(handler, strategy, is_first=is_first)
+
+        # 2. Read which keys are parked, because their new records must wait behind the old ones.
+        # ``settlement`` reads and writes the parking lot, and applies the failure policy.
         lot = self.open_lot(budget.deadline) if records.keys else None
         settlement = self.settlement(lot, self._limit_state, budget)
         if not records.keys:
             return Batch(records, settlement, budget)
-        invocation = budget.invocation
-        invocation.note_batch(records.sequence_numbers[0])
+        budget.invocation.note_batch(records.sequence_numbers[0])
         keys = order_keys.assign_keys(records, settlement, self.key, self.model)
+        # The function may pass its event in parts, and an earlier part may have left a key behind.
         blocked_keys = budget.shared.blocked_keys(records)
-        if keys.lookup_error is not None:
-            batch = Batch(records, settlement, budget, keys=keys)
-        else:
-            owner = _owner_of(name_of(handler), records, invocation)
-            recovery = self._recovery(owner, records, settlement, budget)
-            succeeded_ms = self._succeeded_ms.get(owner, -inf)
-            plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
-            counts_attempts, aggregate = watch_for_crashes(records, settlement, self.clock)
-            bulk = self.bulk_calls(self._outage_history)
-            batch = Batch(
-                records,
-                settlement,
-                budget,
-                keys=keys,
-                plan=plan,
-                bulk=bulk,
-                source=source,
-                blocked_keys=blocked_keys,
-                counts_attempts=counts_attempts,
-                measures_latency=self.latency_metric,
-            )
-            self._settle(BatchParking(batch, aggregate), recovery, owner, handler, context)
-            if bulk is not None:
-                bulk.outage_search.end_batch()
-        # Only ``entrypoint`` can ensure that the records behind these are delivered again.
-        if (unsettled := batch.unsettled()) and source and source.is_from_stream:
-            budget.shared.leave(records, unsettled)
-        return batch
+        if keys.lookup_error is not None:  # Any key may be parked, so no record can start.
+            return _remember_unsettled(Batch(records, settlement, budget, keys=keys), source)
+
+        # 3. If Lambda has delivered these records before, continue from the notes of that delivery.
+        # They say, for example, which record was running when the function timed out.
+        note_owner = _note_owner(name_of(handler), records, budget.invocation)
+        recovery = self._recovery(note_owner, records, settlement, budget)
+        succeeded_ms = self._succeeded_ms.get(note_owner, -inf)
+        plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
+        counts_attempts, aggregate = watch_for_crashes(records, settlement, self.clock)
+
+        # 4. Call the handler for each record in the order of its key, and retry or park failures.
+        bulk = self.bulk_calls(self._outage_history)
+        batch = Batch(
+            records,
+            settlement,
+            budget,
+            keys=keys,
+            plan=plan,
+            bulk=bulk,
+            source=source,
+            blocked_keys=blocked_keys,
+            counts_attempts=counts_attempts,
+            measures_latency=self.latency_metric,
+        )
+        self._settle(BatchParking(batch, aggregate), recovery, note_owner, handler, context)
+        if bulk is not None:
+            bulk.outage_search.end_batch()
+        return _remember_unsettled(batch, source)
 
     def _records(self, entries: Sequence[RawRecord]) -> EventRecords:
         try:
@@ -173,7 +183,7 @@ class Runner:
         self,
         parking: BatchParking,
         recovery: Recovery,
-        owner: object,
+        note_owner: object,
         handler: Handler,
         context: Any,
     ) -> None:
@@ -183,7 +193,7 @@ class Runner:
         with batch.budget.timeout_strategy.watch_batch(report):
             self.call_handlers(failures, handler, context)
         if batch.has_succeeded:
-            self._succeeded_ms[owner] = epoch_ms(self.clock)
+            self._succeeded_ms[note_owner] = epoch_ms(self.clock)
         parking.end_aggregate()
         recovery.close(batch.first_unsettled, batch.snapshot)
 
@@ -200,7 +210,9 @@ class Runner:
         strategy.watch_function(partial(report_function, invocation, self.logger))
         return strategy
 
-    def budget(self, handler: Handler, strategy: TimeoutStrategy, *, is_first: bool) -> TimeBudget:
+    def time_budget(
+        self, handler: Handler, strategy: TimeoutStrategy, *, is_first: bool
+    ) -> TimeBudget:
         name, handlers = name_of(handler), strategy.invocation.handlers
         if (shared := handlers.get((self._limit_state, name))) is None:
             shared = HandlerState(
@@ -233,13 +245,13 @@ class Runner:
         return BulkCalls(self.bulk_size, outage_search, unique_keys=self.unique_keys)
 
     def _recovery(
-        self, owner: object, records: EventRecords, settlement: Settlement, budget: TimeBudget
+        self, note_owner: object, records: EventRecords, settlement: Settlement, budget: TimeBudget
     ) -> Recovery:
         in_lambda = budget.invocation.in_lambda
         stores = [self.host.notes if in_lambda else self._process_notes]
         if settlement.lot is not None and isfinite(budget.deadline.end_s):
             stores.append(TableNotes(settlement.lot, settlement.notes, lambda: budget.store_end_s))
-        scope = owner, self.policies.summary
+        scope = note_owner, self.policies.summary
         notebook = Notebook(records, scope, stores, self.clock, compares_payloads=not in_lambda)
         return Recovery(notebook, records, settlement, budget)
 
@@ -294,6 +306,14 @@ class Runner:
         return OpenLot(self.policies.lot, clock=self.clock, until_s=until_s, draw=self.draw)
 
 
+def _remember_unsettled(batch: Batch, source: SourceEvent | None) -> Batch:
+    """Keep later batches of this invocation from overtaking the batch's unsettled records."""
+    # Only ``entrypoint`` can ensure that the records behind these are delivered again.
+    if (unsettled := batch.unsettled()) and source and source.is_from_stream:
+        batch.budget.shared.leave(batch.records, unsettled)
+    return batch
+
+
 def _parser_of(model: Model) -> Callable[[Record], Any]:
     """Return the function that validates a record and returns what the handler receives."""
     if is_of_whole_record(model):
@@ -301,7 +321,7 @@ def _parser_of(model: Model) -> Callable[[Record], Any]:
     return lambda record: record.with_value(value_of(record, model))
 
 
-def _owner_of(name: str, records: EventRecords, invocation: Invocation) -> tuple[str, int, str]:
+def _note_owner(name: str, records: EventRecords, invocation: Invocation) -> tuple[str, int, str]:
     """Identify whose notes apply. A function can pass one batch to several handlers of a name."""
     number = invocation.count_pass((name, records.sequence_numbers[0]))
     return name, number, str(records.entries[0].get("eventSourceARN"))

@@ -26,7 +26,7 @@ DRAIN_FACTOR = 2
 SKEW_MS = 60_000
 """A hold outlasts its work by this margin, because another machine's clock evaluates it."""
 BATCH_HOLDER = "batch#"
-"""The start of a holder that is a Lambda batch. All other holders are hexadecimal."""
+"""The prefix of a hold's owner ID if a Lambda batch owns it. Other owner IDs are hexadecimal."""
 
 
 def key_hash(key: str) -> str:

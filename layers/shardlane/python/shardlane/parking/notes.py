@@ -33,8 +33,11 @@ class NoteStore(Protocol):
     """An optional extension of ``ParkingStore``. Each method is one request."""
 
     def keys(self, consumer: str, limit: int | None, after: str) -> list[Marker | ParkedKey]:
-        """Like ``ParkingStore.keys``, but start with the markers that follow ``after`` if that is
-        ``BEFORE_MARKERS`` or a marker's sort key."""
+        """List the consumer's items after the sort key ``after``, as ``ParkingStore.keys`` does.
+
+        Markers sort before parked keys. Pass ``BEFORE_MARKERS`` to list both from the beginning, or
+        a marker's sort key to continue after that marker. Any other value lists only parked keys.
+        """
 
     def write_note(self, consumer: str, marker: Marker, text: bytes) -> None:
         """Atomically write or replace a note and its marker."""

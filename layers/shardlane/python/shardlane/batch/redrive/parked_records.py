@@ -71,7 +71,7 @@ class ParkedRecords:
         handler, context = self.processed.handler, self.processed.lambda_context
         records, strategy, keys = EventRecords.of(claimed), runner.timeout_strategy(context), None
         is_first = strategy.is_first(records.sequence_numbers, redrive_event=source)
-        budget = runner.budget(handler, strategy, is_first=is_first)
+        budget = runner.time_budget(handler, strategy, is_first=is_first)
         if runner.key is not None:
             lot = runner.open_lot(budget.deadline)
             keys = order_keys.check_redriven(records, runner.key, runner.model, lot)

@@ -98,7 +98,8 @@ class BatchChannel(Channel):
 
     def _wake_worker(self) -> None:
         if self._collectors and self._admission.turns:
-            self._collectors.popitem()[1]()  # It admits records for every lane.
+            # Any waiting worker will do, because a woken worker admits the records of all lanes.
+            self._collectors.popitem()[1]()
         self._wake_ready_lanes()
 
     def _wake_open_batches(self) -> None:
