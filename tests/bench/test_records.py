@@ -10,20 +10,20 @@ PUTS = [Put(n, f"key-{n % 2}", str(10**55 + n), 0.0) for n in range(6)]
 SEEN = [f"{put.sequence_number} {put.key}" for put in PUTS]
 
 
-def test_every_record_once_and_in_order_holds() -> None:
+def test_verdict_passes_when_every_record_is_seen_once_and_in_order() -> None:
     assert judged(PUTS, SEEN) == Verdict(6, 6, 0, 0, 0)
     assert judged(PUTS, SEEN).holds
 
 
-def test_a_payload_names_its_record_as_well() -> None:
+def test_verdict_identifies_a_record_by_its_payload() -> None:
     assert judged(PUTS, [f"{put.number} {put.key} ..." for put in PUTS]).holds
 
 
-def test_keys_may_overtake_each_other() -> None:
+def test_verdict_allows_reordering_between_keys() -> None:
     assert judged(PUTS, [*SEEN[::2], *SEEN[1::2]]).holds
 
 
-def test_a_record_may_come_twice_and_then_late() -> None:
+def test_verdict_allows_a_late_duplicate() -> None:
     verdict = judged(PUTS, [*SEEN, SEEN[0]])
     assert verdict.holds
     assert (verdict.records, verdict.different) == (7, 6)
@@ -38,6 +38,8 @@ def test_a_record_may_come_twice_and_then_late() -> None:
     ],
     ids=["missing", "out of order", "made up"],
 )
-def test_what_breaks_the_contract_does_not_hold(lines: list[str], verdict: Verdict) -> None:
+def test_verdict_fails_when_the_delivery_contract_is_violated(
+    lines: list[str], verdict: Verdict
+) -> None:
     assert judged(PUTS, lines) == verdict
     assert not verdict.holds

@@ -41,7 +41,9 @@ HERMETIC = {
     ],
     ids=["help", "an account"],
 )
-def test_what_works_without_the_extra(arguments: list[str], status: int, said: str) -> None:
+def test_commands_run_or_fail_without_a_traceback_when_boto3_is_missing(
+    arguments: list[str], status: int, said: str
+) -> None:
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_BOTO3, *arguments],
         capture_output=True,
@@ -54,7 +56,7 @@ def test_what_works_without_the_extra(arguments: list[str], status: int, said: s
 
 
 @pytest.mark.parametrize("arguments", [[], ["--help"]], ids=["nothing", "help"])
-def test_every_command_is_named_by_the_help_within_80_columns(
+def test_help_lists_every_command_within_80_columns(
     arguments: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -78,7 +80,7 @@ def test_the_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) 
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_command_has_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert ended([command, "--help"]) == 0
     assert f"usage: shardlane {command}" in capsys.readouterr().out
 
@@ -94,7 +96,7 @@ def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixtur
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_a_slip_of_the_pen_is_answered_with_what_was_meant(
+def test_typo_gets_a_suggestion(
     arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert ended(arguments) == 2
@@ -110,7 +112,7 @@ def test_a_slip_of_the_pen_is_answered_with_what_was_meant(
     ],
     ids=["no region", "no credentials", "no profile"],
 )
-def test_what_is_missing_for_an_account_is_one_line(
+def test_missing_aws_configuration_is_a_one_line_error(
     environment: dict[str, str],
     said: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -172,7 +174,7 @@ def test_wrong_arguments_are_named(
     ],
     ids=lambda value: "_".join(value) if isinstance(value, list) else "",
 )
-def test_what_does_not_go_together_is_one_line(
+def test_incompatible_arguments_are_a_one_line_error(
     arguments: list[str],
     said: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -196,7 +198,7 @@ class Terminal(io.StringIO):
     [("y\n", True), ("YES\n", True), ("\n", False), ("n\n", False), ("", False)],
     ids=repr,
 )
-def test_a_person_is_asked_and_only_yes_is_yes(
+def test_confirmation_prompt_accepts_only_yes(
     answer: str, agrees: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stdin: Any = Terminal(answer)
@@ -206,7 +208,9 @@ def test_a_person_is_asked_and_only_yes_is_yes(
     assert (asked.out, asked.err) == ("", "Delete 3 objects? [y/N] ")
 
 
-def test_without_a_terminal_nothing_is_assumed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_confirmation_without_a_terminal_requires_the_yes_flag(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     with pytest.raises(ShardlaneError, match="pass --yes"):
         agreed("Delete 3 objects?", yes=False)

@@ -52,7 +52,7 @@ def record(data: bytes, key: Any = "alice@example.org") -> Record:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_kind_of_data(data: bytes, kind: str) -> None:
+def test_payload_format_is_detected(data: bytes, kind: str) -> None:
     assert kind_of(data) == kind
 
 
@@ -75,12 +75,12 @@ def test_key_and_payload_are_shown_only_if_asked_for(
         assert ("alice" in said.out, '|   "card": 4111' in said.out) == (there, there)
 
 
-def test_a_record_without_a_key_has_none() -> None:
+def test_missing_partition_key_is_shown_as_none() -> None:
     found = described(record(b"{}", None), keys=True, payload=False)
     assert found["key"] == "none"
 
 
-def test_a_payload_cannot_give_orders_to_the_terminal() -> None:
+def test_terminal_control_sequences_in_a_payload_are_escaped() -> None:
     assert payload_text(b"\x1b[2Jhello\nworld") == "\\x1b[2Jhello\nworld"
     assert payload_text(b"\xff") == "/w=="
     assert payload_text(b'"\\u009b2J"') == '"\\x9b2J"'
@@ -110,11 +110,11 @@ def test_a_damaged_entry_is_shown_as_far_as_it_can_be_read() -> None:
     ],
     ids=str,
 )
-def test_durations(ms: float, text: str) -> None:
+def test_durations_are_formatted_in_readable_units(ms: float, text: str) -> None:
     assert duration(ms) == text
 
 
-def test_wording() -> None:
+def test_timestamps_counts_and_keys_are_formatted_for_display() -> None:
     assert moment(0) == "1970-01-01 00:00:00 UTC"
     assert (counted(1, "key"), counted(2_000, "key")) == ("1 key", "2,000 keys")
     assert shown_key("bob", in_clear=False) == "sha256:81b637d8fcd2…"
@@ -123,7 +123,7 @@ def test_wording() -> None:
     assert shown_key(keyless, in_clear=False).startswith("sha256:")
 
 
-def test_a_long_command_is_broken_where_a_shell_goes_on() -> None:
+def test_long_command_is_wrapped_with_shell_line_continuations() -> None:
     command = f"shardlane peek --stream {'orders' * 5} --keys --sequence {'4' * 56}"
     lines = shell_command(command.split(), "  ").split(" \\\n")
     assert lines[1].startswith("    --sequence 4")

@@ -59,7 +59,7 @@ async def at_once(seq: int) -> None:
 
 
 @pytest.mark.parametrize(("put_s", "every_ms"), [(0.0, 200.0), (0.3, 300.0)])
-def test_each_record_goes_at_its_time_or_as_soon_as_the_one_before_allows(
+def test_each_record_is_sent_on_schedule_or_as_soon_as_the_previous_put_ends(
     put_s: float, every_ms: float
 ) -> None:
     told = sent(LoadPlan(seconds=2.0, rate_per_s=5.0), lambda seq: asyncio.sleep(put_s))
@@ -85,7 +85,7 @@ def test_a_refused_record_is_sent_once_more_and_then_reported() -> None:
     ]
 
 
-def test_what_is_no_refusal_ends_the_sending_in_every_sender() -> None:
+def test_unexpected_put_error_stops_all_senders() -> None:
     async def put(seq: int) -> None:
         raise RuntimeError("no stream")
 
@@ -142,7 +142,7 @@ def event(from_ms: float, until_ms: float) -> dict[str, Any]:
     return json.loads(json.dumps({"load": asdict(plan), **values}))  # type: ignore[no-any-return]
 
 
-def test_parts_together_are_the_whole_load(function: ModuleType) -> None:
+def test_consecutive_invocations_send_the_whole_load(function: ModuleType) -> None:
     answers = [
         function.lambda_handler(event(from_ms, from_ms + 2500), Context())
         for from_ms in (0, 2500, 5000, 7500)
@@ -168,12 +168,12 @@ def test_fields_are_added_to_the_records_that_they_name(function):
     assert "fault" not in json.loads(last)
 
 
-def test_the_function_tells_its_clock(function: ModuleType) -> None:
+def test_clock_event_returns_the_current_time(function: ModuleType) -> None:
     before_ms = time.time_ns() / 1e6
     now_ms = function.lambda_handler({"clock": True}, Context())["now_ms"]
     assert before_ms <= now_ms <= time.time_ns() / 1e6
 
 
-def test_an_event_that_is_not_complete_is_named(function: ModuleType) -> None:
+def test_incomplete_event_is_rejected_with_its_missing_fields(function: ModuleType) -> None:
     with pytest.raises(BadEvent, match="no start_ms, until_ms; it needs load, start_ms"):
         function.lambda_handler({"load": {}, "from_ms": 0}, Context())

@@ -235,7 +235,7 @@ def test_keys_are_in_the_log_if_switched_on(monkeypatch: pytest.MonkeyPatch) -> 
     ]
 
 
-def test_a_record_says_how_long_its_handling_takes(function: Function) -> None:
+def test_handler_sleeps_for_the_handle_ms_of_each_record(function: Function) -> None:
     slow = event("standard")
     for number, record in enumerate(slow["Records"], start=1):
         load = {"seq": number, "sent_ms": 1.0, "handle_ms": 250.0 * number}

@@ -106,7 +106,7 @@ LETTERS = {"OK": "o", "ALARM": "A", "INSUFFICIENT_DATA": "?"}
          "ooooA"),
     ],
 )  # fmt: skip
-def test_the_state_of_an_alarm_after_each_period(
+def test_alarm_state_is_evaluated_after_each_period(
     values: str, rule: dict[str, Any], expected: str
 ) -> None:
     """``values``: a digit for each period, ``-`` without data."""
@@ -128,7 +128,9 @@ def test_the_state_of_an_alarm_after_each_period(
         ("p99.9", 300, {0: 30}),
     ],
 )
-def test_the_statistic_of_each_period(stat: str, period_s: int, expected: dict[int, float]) -> None:
+def test_statistic_is_computed_for_each_period(
+    stat: str, period_s: int, expected: dict[int, float]
+) -> None:
     assert recorded([30, 10, 20], [], [5]).points(metric(stat, period_s)) == expected
 
 
@@ -140,7 +142,9 @@ def test_arithmetic_on_hidden_metrics_is_drawn() -> None:
 
 
 @pytest.mark.parametrize("options", [{"stat": "tm99"}, {"expression": "FILL(m1, 0)"}])
-def test_what_has_no_drawing_is_said(options: dict[str, Any], tmp_path: Path) -> None:
+def test_unsupported_lines_and_widgets_are_noted_on_the_page(
+    options: dict[str, Any], tmp_path: Path
+) -> None:
     entry = [options] if "expression" in options else [*AGE, options]
     shown = dashboard(graph([*AGE, MOST], entry), {"type": "log", "properties": {}})
     with pytest.raises(LabError, match="is not supported in the preview"):
@@ -306,7 +310,7 @@ def test_redriven_records_are_not_in_the_latency_graphs(assembly, parked_key_run
     assert max(max(values) for values in tail.values()) < 10_000
 
 
-def test_the_report_counts_redriven_records_without_calling_them_fitted(parked_key_run):
+def test_report_counts_redriven_records_and_marks_their_latency_as_predicted(parked_key_run):
     folder, _ = parked_key_run
     standard, efo = figures(read_run(folder)).consumers
     for consumer in (standard, efo):
@@ -385,7 +389,7 @@ def test_the_dashboard_of_a_run_is_written_and_opened(
         (["--minutes", "0"], "--minutes must be an integer from 1 to 180, got 0"),
     ],
 )
-def test_what_cannot_be_drawn_is_said(
+def test_unusable_dashboard_arguments_exit_with_2_and_state_the_problem(
     arguments: list[str],
     says: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -443,7 +447,7 @@ def test_the_command_says_that_it_is_synthesizing(tmp_path, capsys, monkeypatch)
     assert capsys.readouterr().err.startswith("Synthesizing the CDK app …\n")
 
 
-def test_every_refreshes_the_page_until_it_is_interrupted(preview, monkeypatch):
+def test_every_option_refreshes_the_page_until_interrupted(preview, monkeypatch):
     ranges = []
 
     def read(wanted, client, *, now_ms, minutes):

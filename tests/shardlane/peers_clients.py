@@ -75,7 +75,7 @@ def clickhouse_waits(status, headers, body, change=lambda error: None):
 
 
 @pytest.mark.parametrize(("code", "message", "outage"), CLICKHOUSE)
-def test_the_clickhouse_code_decides(code, message, outage):
+def test_outages_are_classified_by_clickhouse_code(code, message, outage):
     reply = 500, {"X-ClickHouse-Exception-Code": code}, f"Code: {code}. DB::Exception: {message}"
     assert clickhouse_waits(*reply) == outage
     assert clickhouse_waits(*reply, change=lambda error: vars(error).pop("code", None)) == outage
@@ -83,7 +83,7 @@ def test_the_clickhouse_code_decides(code, message, outage):
 
 
 @pytest.mark.parametrize(("status", "outage"), cases([429, 502, 503], [413]))
-def test_the_status_of_a_proxy_for_clickhouse_decides(status, outage):
+def test_outages_are_classified_by_the_status_of_a_clickhouse_proxy(status, outage):
     assert clickhouse_waits(status, {}, "from the proxy") == outage
     assert clickhouse_waits(status, {}, f"error code: {status}") == outage
 
@@ -140,7 +140,7 @@ async def put_async(address, request):
         [b"INVALID_ARGUMENT", b"NOT_FOUND", b"FAILED_PRECONDITION", b"UNKNOWN"],
     ),
 )
-def test_the_grpc_status_decides(grpc_address, name, outage):
+def test_outages_are_classified_by_grpc_status(grpc_address, name, outage):
     assert waits(lambda: put(grpc_address, name), name.decode()) == outage
     assert waits(lambda: asyncio.run(put_async(grpc_address, name)), name.decode()) == outage
 
@@ -151,7 +151,7 @@ def test_a_message_that_grpc_cannot_send_is_a_bad_record(grpc_address):
 
 
 @pytest.mark.parametrize(("details", "outage"), GRPC_DETAILS)
-def test_the_details_of_an_exhausted_resource_decide(grpc_address, details, outage):
+def test_grpc_resource_exhausted_is_classified_by_its_details(grpc_address, details, outage):
     request = f"RESOURCE_EXHAUSTED {details}".encode()
     assert waits(lambda: put(grpc_address, request)) == outage
     assert waits(lambda: asyncio.run(put_async(grpc_address, request))) == outage
@@ -168,7 +168,7 @@ def send_email(port):
 
 @pytest.mark.parametrize("accepted_commands", [1, 2, 3], ids=["MAIL", "RCPT", "DATA"])
 @pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
-def test_the_reply_to_aiosmtplib_decides(accepted_commands, code, outage):
+def test_outages_are_classified_by_the_reply_to_aiosmtplib(accepted_commands, code, outage):
     replies = [b"250 OK\r\n"] * accepted_commands + [b"%d from the stub\r\n" % code]
     with stub(*replies, greeting=b"220 ready\r\n") as port:
         assert waits(lambda: send_email(port), "from the stub") == outage
@@ -191,7 +191,7 @@ def test_an_smtp_server_that_is_unreachable_or_closes_the_connection_is_an_outag
         ["MessageSizeTooLargeError", "InvalidTopicError", "InvalidTimestampError"],
     ),
 )
-def test_the_kafka_class_decides(errors, name, outage):
+def test_outages_are_classified_by_kafka_error_class(errors, name, outage):
     assert waits(raising(getattr(errors, name)())) == outage
 
 
@@ -202,7 +202,7 @@ def test_the_kafka_class_decides(errors, name, outage):
         ["MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "_INVALID_ARG"],
     ),
 )
-def test_the_librdkafka_code_decides(name, outage):
+def test_outages_are_classified_by_librdkafka_code(name, outage):
     error = confluent_kafka.KafkaError(getattr(confluent_kafka.KafkaError, name))
     assert waits(raising(confluent_kafka.KafkaException(error))) == outage
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from shardlane import Backoff, SettingsError
 
 
-def test_grows_and_is_capped() -> None:
+def test_the_backoff_grows_exponentially_up_to_its_cap() -> None:
     backoff = Backoff(first_ms=100, factor=3, most_ms=1_000)
     assert [backoff.bound_ms(failures) for failures in (1, 2, 3, 4, 5_000)] == [
         100,
@@ -27,6 +27,6 @@ def test_a_wait_lies_within_its_bound(failures: int, draw: float) -> None:
 @pytest.mark.parametrize(
     "wrong", [{"first_ms": -1}, {"first_ms": 10, "most_ms": 5}, {"factor": 0.5}]
 )
-def test_refuses_what_makes_no_sense(wrong: dict[str, float]) -> None:
+def test_invalid_backoff_settings_are_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(SettingsError, match="must be a number"):
         Backoff(**wrong)

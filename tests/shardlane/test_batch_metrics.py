@@ -43,7 +43,7 @@ def parking(store: MemoryParkingStore) -> FailurePolicy:
     return FailurePolicy.park(ParkingLot(consumer="billing", store=store), attempts=2)
 
 
-def test_what_became_of_the_records_is_counted() -> None:
+def test_metrics_count_failed_retried_parked_and_dropped_records() -> None:
     consumer = Consumer(parking(MemoryParkingStore()))
     consumer("a", "poison", "poison", "b")
     (line,) = consumer.lines
@@ -51,7 +51,7 @@ def test_what_became_of_the_records_is_counted() -> None:
     assert [line[name] for name in names] == [1, 1, 2, 0, 1]
 
 
-def test_a_quarantine_of_an_earlier_invocation_is_told_with_its_age() -> None:
+def test_a_key_that_an_earlier_invocation_parked_is_reported_with_its_age() -> None:
     consumer = Consumer(parking(MemoryParkingStore()))
     consumer("poison")
     consumer.clock.now_s += 90
@@ -61,7 +61,7 @@ def test_a_quarantine_of_an_earlier_invocation_is_told_with_its_age() -> None:
     assert (second["ParkedKeys"], second["OldestParkedKeyAge"]) == (1, pytest.approx(90, abs=2))
 
 
-def test_cloudwatch_is_told_where_to_put_it() -> None:
+def test_a_line_declares_its_namespace_dimensions_and_units() -> None:
     consumer = Consumer(parking(MemoryParkingStore()))
     consumer("a")
     (line,) = consumer.lines
@@ -80,7 +80,7 @@ def test_cloudwatch_is_told_where_to_put_it() -> None:
     assert set(units) | {"_aws", "consumer", "level", "timestamp"} == set(line)
 
 
-def test_neither_keys_nor_payloads_are_in_it() -> None:
+def test_metrics_contain_neither_keys_nor_payloads() -> None:
     consumer = Consumer(parking(MemoryParkingStore()))
     consumer("poison")
     text = json.dumps(consumer.lines)
@@ -88,7 +88,7 @@ def test_neither_keys_nor_payloads_are_in_it() -> None:
     assert "4711" not in text
 
 
-def test_good_news_are_told_now_and_then_and_bad_news_at_once() -> None:
+def test_healthy_batches_publish_periodically_and_failures_immediately() -> None:
     consumer = Consumer(parking(MemoryParkingStore()))
     consumer("a")
     consumer("b")
@@ -100,7 +100,7 @@ def test_good_news_are_told_now_and_then_and_bad_news_at_once() -> None:
     assert len(consumer.lines) == 3
 
 
-def test_a_lot_that_cannot_be_read_is_not_told_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreadable_lot_is_not_reported_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     store = MemoryParkingStore()
 
     def keys(*args, **kwargs) -> list[Any]:
@@ -113,7 +113,7 @@ def test_a_lot_that_cannot_be_read_is_not_told_as_empty(monkeypatch: pytest.Monk
     assert "ParkedKeys" not in line
 
 
-def test_a_processor_that_parks_tells_by_itself_and_another_only_if_asked(
+def test_only_a_processor_that_parks_publishes_metrics_by_default(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     for policy in (FailurePolicy.stop(), parking(MemoryParkingStore())):

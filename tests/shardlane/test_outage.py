@@ -187,7 +187,7 @@ def test_a_truncated_or_unavailable_response_is_an_outage(use, response):
 
 @pytest.mark.parametrize("use", HTTP)
 @pytest.mark.parametrize("status", [400, 404, 408, 413, 422, 429, 500, 501, 502, 504])
-def test_the_http_status_decides(use, status):
+def test_outages_are_classified_by_http_status(use, status):
     with stub(http_response(status)) as port:
         assert waits(lambda: use(port), "HTTPError" if use is use_tenacity else str(status)) == (
             status in (408, 429, 500, 502, 504)
@@ -202,7 +202,7 @@ def cases(outages, bad_records):
 @pytest.mark.parametrize(
     ("number", "outage"), cases([1040, 1053, 1205, 1213, 1290], [1054, 1062, 1292, 1364, 4025])
 )
-def test_the_mysql_error_number_decides(use, number, outage):
+def test_outages_are_classified_by_mysql_error_number(use, number, outage):
     packet = b"\xff" + struct.pack("<H", number) + b"#HY000from the stub"
     with stub(greeting=struct.pack("<I", len(packet)) + packet) as port:
         assert waits(lambda: use(port), "from the stub") == outage
@@ -212,7 +212,7 @@ def test_the_mysql_error_number_decides(use, number, outage):
     ("state", "outage"),
     cases([b"57P01", b"53100", b"40P01", b"25006"], [b"22008", b"23505", b"42703", b"54000"]),
 )
-def test_the_sqlstate_decides(state, outage):
+def test_outages_are_classified_by_sqlstate(state, outage):
     def message(kind, body):
         return kind + struct.pack(">I", len(body) + 4) + body
 
@@ -229,7 +229,7 @@ def test_the_sqlstate_decides(state, outage):
         [b"WRONGTYPE", b"ERR", b"BUSYKEY"],
     ),
 )
-def test_the_redis_reply_decides(code, outage):
+def test_outages_are_classified_by_redis_reply(code, outage):
     with stub(b"-%s from the stub\r\n" % code) as port:
         assert waits(lambda: use_redis(port), "from the stub") == outage
 
@@ -245,7 +245,7 @@ def aws_waits(service, call, status, code, **fields):
 
 
 @pytest.mark.parametrize(("status", "outage"), cases([0, 429, 502, 503], [400, 415, 500]))
-def test_the_status_of_a_sagemaker_container_decides(status, outage):
+def test_outages_are_classified_by_the_status_of_a_sagemaker_container(status, outage):
     def invoke(client):
         client.invoke_endpoint(EndpointName="model", Body=b"1")
 
@@ -257,7 +257,7 @@ def test_the_status_of_a_sagemaker_container_decides(status, outage):
     ("code", "outage"),
     cases(["ActiveStatementsExceeded", "ActiveSessionsExceeded", "QueryTimeout"], ["Validation"]),
 )
-def test_the_code_of_the_redshift_data_api_decides(code, outage):
+def test_outages_are_classified_by_redshift_data_api_code(code, outage):
     def execute(client):
         client.execute_statement(Sql="select 1", Database="shop")
 
@@ -266,7 +266,7 @@ def test_the_code_of_the_redshift_data_api_decides(code, outage):
 
 @pytest.mark.parametrize("accepted_commands", [1, 2, 3], ids=["MAIL", "RCPT", "DATA"])
 @pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
-def test_the_smtp_reply_decides(accepted_commands, code, outage):
+def test_outages_are_classified_by_smtp_reply(accepted_commands, code, outage):
     def send():
         with contextlib.closing(smtplib.SMTP(HOST, port, "shop")) as client:
             client.sendmail("shop@example.com", "alice@example.com", "Thank you.")
@@ -287,7 +287,7 @@ def error_of(module, *classes, message="from the stub", **attributes):
 
 
 @pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
-def test_the_reply_in_an_error_of_aiosmtplib_decides(code, outage):
+def test_outages_are_classified_by_the_reply_in_an_aiosmtplib_error(code, outage):
     refused = error_of("aiosmtplib.errors", "SMTPResponseException", code=code)
     everyone = error_of("aiosmtplib.errors", "SMTPRecipientsRefused", recipients=[refused])
     assert waits(raising(refused)) == waits(raising(everyone)) == outage
@@ -343,7 +343,7 @@ def test_an_early_end_of_input_is_an_outage_only_in_the_clickhouse_driver(module
     assert outcome.dropped == (0 if outage else 3)
 
 
-def test_the_sqlite_result_code_decides(tmp_path):
+def test_outages_are_classified_by_sqlite_result_code(tmp_path):
     with (
         contextlib.closing(sqlite3.connect(tmp_path / "db", timeout=0)) as ours,
         contextlib.closing(sqlite3.connect(tmp_path / "db")) as other,

@@ -39,7 +39,7 @@ def test_a_handlers_park_takes_no_more_attempts() -> None:
     assert verdict.action is Action.STOP
 
 
-def test_the_nearest_class_decides() -> None:
+def test_the_most_specific_exception_class_selects_the_policy() -> None:
     policies = Policies(
         {
             Exception: FailurePolicy.stop(),
@@ -100,13 +100,13 @@ def cancelled(*reasons: str) -> aws.ClientError:
     ],
     ids=repr,
 )
-def test_an_outage_is_told_from_a_bad_record(error: Exception, is_outage: bool) -> None:
+def test_an_outage_is_distinguished_from_a_bad_record(error: Exception, is_outage: bool) -> None:
     lot = ParkingLot(table="lot", consumer="billing")
     policies = Policies({Outage: FailurePolicy.stop(), Exception: FailurePolicy.park(lot)})
     assert policies.of(error).action is (Action.STOP if is_outage else Action.PARK)
 
 
-def test_a_policy_for_one_class_counts_before_that_for_outages() -> None:
+def test_a_policy_for_an_exception_class_takes_precedence_over_the_outage_policy() -> None:
     of_class = {Exception: FailurePolicy.drop(), ConnectionError: FailurePolicy.stop(attempts=7)}
     policies = Policies(of_class | {Outage: FailurePolicy.stop()})
     assert policies.of(ConnectionResetError()).attempts == 7
@@ -153,13 +153,13 @@ def test_the_environment_limits_the_lot(text, limit):
     assert Policies(failure_policy(environ)).lot.max_parked_keys == limit
 
 
-def test_a_mapping_needs_a_default() -> None:
+def test_policies_by_exception_class_require_a_default() -> None:
     with pytest.raises(SettingsError, match="entry for Exception"):
         Policies({ValueError: FailurePolicy.drop()})
 
 
 @pytest.mark.parametrize("attempts", [0, -1])
-def test_at_least_one_attempt(attempts: int) -> None:
+def test_fewer_than_one_attempt_is_rejected(attempts: int) -> None:
     with pytest.raises(SettingsError, match="at least 1"):
         FailurePolicy.stop(attempts=attempts)
 
@@ -177,7 +177,7 @@ def test_a_reason_is_one_short_line() -> None:
 
 
 @pytest.mark.parametrize("signal", [Drop, Park])
-def test_a_signals_reason_fits_into_a_lot_whatever_was_passed(
+def test_the_reason_of_drop_or_park_is_truncated_and_converted_to_text(
     signal: type[Drop] | type[Park],
 ) -> None:
     """An item holds 400 KB, and text: a reason that does not fit would keep its record from being

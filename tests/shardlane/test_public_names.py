@@ -30,7 +30,7 @@ PUBLIC = {
 }
 
 
-def test_the_public_names_are_these() -> None:
+def test_the_package_exports_exactly_the_expected_names() -> None:
     assert set(shardlane.__all__) == PUBLIC | {"PARTITION_KEY_HEADER"}
     assert set(dir(shardlane)) >= PUBLIC
     for name in PUBLIC:
@@ -41,7 +41,7 @@ def test_the_version_is_that_of_the_installed_package() -> None:
     assert shardlane.__version__ == version("shardlane")
 
 
-def test_another_name_is_an_error() -> None:
+def test_an_unknown_name_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="no attribute 'Recordd'"):
         shardlane.Recordd  # noqa: B018
 

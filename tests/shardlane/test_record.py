@@ -38,7 +38,7 @@ def plain(**fields: Any) -> Record:
     return Record(**(values | fields))
 
 
-def test_reads_every_field_of_an_event() -> None:
+def test_a_record_exposes_every_field_of_its_event_entry() -> None:
     record = record_of(entry(0, "alice", b'{"n": 1}'))
     assert record.stream == "order-events"
     assert record.shard_id == SHARD
@@ -64,7 +64,7 @@ def test_the_view_of_an_event_equals_the_record_made_of_its_fields() -> None:
     assert view != "alice"
 
 
-def test_is_frozen() -> None:
+def test_a_record_is_frozen() -> None:
     record = plain()
     with pytest.raises(AttributeError, match="frozen"):
         record.data = b"other"
@@ -74,7 +74,7 @@ def test_is_frozen() -> None:
         record.payload  # noqa: B018
 
 
-def test_survives_pickling_for_a_process_pool() -> None:
+def test_a_record_survives_pickling_for_a_process_pool() -> None:
     view = record_of(entry(0, "alice", b'{"n": 1}'))
     assert pickle.loads(pickle.dumps(view)) == plain()
 
@@ -86,7 +86,7 @@ def test_repr_shows_the_place_and_nothing_of_the_content() -> None:
 
 
 @pytest.mark.parametrize("record", [record_of(entry(0, "alice", b'{"n": 1}')), plain()])
-def test_offers_powertools_view(record: Record) -> None:
+def test_a_record_has_the_kinesis_attribute_of_powertools(record: Record) -> None:
     assert record.kinesis.partition_key == "alice"
     assert record.kinesis.sequence_number == sequence(0)
     assert record.kinesis.data_as_json() == {"n": 1}
@@ -100,7 +100,7 @@ def test_an_inner_record_has_its_own_key_and_data_and_the_outer_place() -> None:
     assert inner.kinesis.data_as_bytes() == b"mine"
 
 
-def test_carries_a_value_beside_its_fields() -> None:
+def test_with_value_adds_a_value_and_keeps_the_fields() -> None:
     view = record_of(entry(0, "alice", b'{"n": 1}')).with_value(7)
     assert view.value == 7
     assert view == plain()
@@ -114,7 +114,7 @@ def test_data_that_is_not_base64_is_refused(data: object) -> None:
         record.data  # noqa: B018
 
 
-def test_empty_data_is_data() -> None:
+def test_an_empty_payload_is_valid() -> None:
     assert record_of(entry(0, data=b"")).data == b""
 
 
@@ -210,7 +210,7 @@ def test_gunzip_rejects_plain_and_truncated_data():
 
 
 @pytest.mark.parametrize("make", [plain, lambda: record_of(entry(0))])
-def test_has_the_whole_interface_of_the_powertools_record(make):
+def test_a_record_has_the_whole_interface_of_the_powertools_record(make):
     ours = make()
     theirs = KinesisStreamRecord(copy.deepcopy(ours.to_event()))
     for name in (each for each in dir(theirs) if not each.startswith("_")):

@@ -43,7 +43,7 @@ def test_handlers_find_the_model_in_value() -> None:
     assert seen == [(Order(number=1, customer="a"), "k", 1_780_000_000_071)]
 
 
-def test_a_record_that_does_not_fit_fails_alone() -> None:
+def test_a_record_that_fails_validation_does_not_affect_other_records() -> None:
     seen: list[int] = []
 
     def handler(each: Record) -> None:
@@ -78,7 +78,7 @@ def test_a_record_that_does_not_fit_fails_alone() -> None:
         (b"\xff", "data: json_invalid"),
     ],
 )
-def test_the_reason_says_where_and_never_what(data: bytes, reason: str) -> None:
+def test_a_validation_error_names_the_field_but_not_its_value(data: bytes, reason: str) -> None:
     with pytest.raises(BadRecord, match=reason) as caught:
         value_of(record(data), Order)
     assert "secret" not in str(caught.value)
@@ -96,7 +96,7 @@ def test_many_errors_are_counted() -> None:
         value_of(record(b"{}"), Wide)
 
 
-def test_another_kind_of_model_will_do() -> None:
+def test_any_class_with_model_validate_json_works_as_a_model() -> None:
     class Upper:
         @staticmethod
         def model_validate_json(json_data: bytes, /) -> str:

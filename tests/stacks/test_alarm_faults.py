@@ -177,7 +177,7 @@ def fault(distinct: CloudAssembly, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 @both_kinds
-def test_good_weather_raises_nothing(fault: Faults, kind: Kind) -> None:
+def test_healthy_consumer_fires_no_alarm(fault: Faults, kind: Kind) -> None:
     quiet = fault(kind)
     quiet.minutes(10)
     other = "lambda-efo" if kind == "standard" else "lambda-standard"
@@ -185,7 +185,9 @@ def test_good_weather_raises_nothing(fault: Faults, kind: Kind) -> None:
 
 
 @both_kinds
-def test_records_that_fail_and_are_not_parked(fault: Faults, kind: Kind) -> None:
+def test_unparked_failures_fire_the_failed_and_iterator_age_alarms(
+    fault: Faults, kind: Kind
+) -> None:
     failing = fault(kind, policy=FailurePolicy.stop())
     failing.poisoned = True
     failing.minutes(5)
@@ -193,7 +195,7 @@ def test_records_that_fail_and_are_not_parked(fault: Faults, kind: Kind) -> None
     assert failing.goes_off("iterator-age") <= 4
 
 
-def test_one_failure_that_passes_is_no_alarm(fault: Faults) -> None:
+def test_transient_failure_does_not_fire_the_failed_alarm(fault: Faults) -> None:
     failing = fault("standard", policy=FailurePolicy.stop())
     failing.poisoned = True
     failing.minutes(1)
@@ -203,7 +205,7 @@ def test_one_failure_that_passes_is_no_alarm(fault: Faults) -> None:
 
 
 @both_kinds
-def test_records_that_are_given_up(fault: Faults, kind: Kind) -> None:
+def test_discarded_records_fire_the_on_failure_alarm(fault: Faults, kind: Kind) -> None:
     given_up = fault(
         kind,
         policy=FailurePolicy.stop(),
@@ -217,7 +219,9 @@ def test_records_that_are_given_up(fault: Faults, kind: Kind) -> None:
 
 
 @both_kinds
-def test_records_that_are_given_up_without_a_word(fault: Faults, kind: Kind) -> None:
+def test_failed_on_failure_delivery_fires_the_dropped_and_destination_alarms(
+    fault: Faults, kind: Kind
+) -> None:
     lost = fault(
         kind,
         policy=FailurePolicy.stop(),
@@ -233,7 +237,7 @@ def test_records_that_are_given_up_without_a_word(fault: Faults, kind: Kind) -> 
 
 
 @both_kinds
-def test_a_mapping_that_stands_still(fault: Faults, kind: Kind) -> None:
+def test_stopped_mapping_fires_the_dead_alarm(fault: Faults, kind: Kind) -> None:
     dead = fault(kind)
     dead.trial.stop()
     dead.minutes(12)
@@ -242,7 +246,7 @@ def test_a_mapping_that_stands_still(fault: Faults, kind: Kind) -> None:
 
 
 @both_kinds
-def test_a_mapping_without_any_records_is_not_dead(fault: Faults, kind: Kind) -> None:
+def test_idle_mapping_does_not_fire_the_dead_alarm(fault: Faults, kind: Kind) -> None:
     """Whether or not the service counts the empty polls of an idle fan-out mapping."""
     idle = fault(kind)
     idle.trial.run(40 * 60)
@@ -250,7 +254,9 @@ def test_a_mapping_without_any_records_is_not_dead(fault: Faults, kind: Kind) ->
 
 
 @both_kinds
-def test_records_that_get_half_as_old_as_the_stream_keeps_them(fault: Faults, kind: Kind) -> None:
+def test_records_older_than_half_the_retention_fire_the_losing_alarm(
+    fault: Faults, kind: Kind
+) -> None:
     losing = fault(kind, retention_hours=48, policy=FailurePolicy.stop())
     losing.trial.stop()
     losing.trial.put("order")
@@ -262,7 +268,7 @@ def test_records_that_get_half_as_old_as_the_stream_keeps_them(fault: Faults, ki
     assert 3 <= first - HALF_S // 60 <= 6, "three minutes with an older record"
 
 
-def test_a_fan_out_consumer_that_gets_behind_its_stream(fault: Faults) -> None:
+def test_lagging_fan_out_consumer_fires_the_behind_alarm(fault: Faults) -> None:
     """Each new subscription begins yesterday, and more than an event holds is left."""
     behind = fault("efo", retention_hours=48, policy=FailurePolicy.stop())
     behind.poisoned = True
@@ -280,7 +286,7 @@ def test_a_fan_out_consumer_that_gets_behind_its_stream(fault: Faults) -> None:
 
 
 @both_kinds
-def test_a_function_that_is_throttled(fault: Faults, kind: Kind) -> None:
+def test_throttled_function_fires_the_throttled_alarm(fault: Faults, kind: Kind) -> None:
     busy = fault(kind, concurrency=1, duration_s=_slow_when_asked, timeout_s=900)
     busy.minutes(8, *(f"slow {number}" for number in range(20)))
     assert busy.goes_off("throttled") in (3, 4)
@@ -291,7 +297,7 @@ def _slow_when_asked(event: dict[str, Any]) -> float:
     return 50.0 if any(text.startswith(b"slow") for text in texts) else 0.0
 
 
-def test_readers_that_share_too_few_reads(fault: Faults) -> None:
+def test_exceeding_the_read_limit_fires_the_reads_throttled_alarm(fault: Faults) -> None:
     crowded = fault("standard")
     for _ in range(4):
         for _ in range(20):
@@ -310,7 +316,7 @@ def _read_until_refused(trial: MappingTrial) -> None:
         trial.do(trial.client.call("GetRecords", request))
 
 
-def test_writers_that_send_a_shard_too_much(fault: Faults) -> None:
+def test_exceeding_the_write_limit_fires_the_writes_throttled_alarm(fault: Faults) -> None:
     flooded = fault("standard")
     records = [{"Data": b"good", "PartitionKey": str(number)} for number in range(500)]
     for _ in range(4):
@@ -320,7 +326,7 @@ def test_writers_that_send_a_shard_too_much(fault: Faults) -> None:
     assert flooded.goes_off("writes-throttled") == 3
 
 
-def test_somebody_else_who_subscribes_under_the_same_name(fault: Faults) -> None:
+def test_competing_subscriber_fires_the_subscribe_alarm(fault: Faults) -> None:
     taken = fault("efo")
     for _ in range(4):
         for _ in range(5):
@@ -348,7 +354,7 @@ def _subscribe_twice(trial: MappingTrial) -> None:
 
 
 @both_kinds
-def test_a_key_that_is_parked_and_stays(fault: Faults, kind: Kind) -> None:
+def test_key_that_stays_parked_fires_the_parked_age_alarm(fault: Faults, kind: Kind) -> None:
     parked = fault(kind)
     parked.minutes(1, "poison")
     parked.minutes(3)

@@ -103,7 +103,7 @@ def _lines(widget: dict[str, Any]) -> list[tuple[str, str, dict[str, str], str]]
     ]
 
 
-def test_the_alarms_of_each_consumer_and_of_the_stream(distinct: CloudAssembly) -> None:
+def test_stage_has_the_expected_consumer_and_stream_alarms(distinct: CloudAssembly) -> None:
     names = [alarm.properties["AlarmName"] for alarm in distinct.of_type(ALARM)]
     assert sorted(names) == sorted(f"shardlane-test-{name}" for name in ALARMS)
 
@@ -148,7 +148,7 @@ def test_only_lasting_throttling_of_the_table_fires_its_alarm(distinct, per_minu
         assert (set(history), history[-1]) == (expected, "OK")
 
 
-def test_somebody_is_told_when_it_begins_and_when_it_is_over(distinct: CloudAssembly) -> None:
+def test_every_alarm_notifies_the_topic_on_alarm_and_on_ok(distinct: CloudAssembly) -> None:
     topic = {"Ref": distinct.one("AWS::SNS::Topic").logical_id}
     for alarm in distinct.of_type(ALARM):
         assert alarm.properties["AlarmActions"] == alarm.properties["OKActions"] == [topic]
@@ -156,7 +156,7 @@ def test_somebody_is_told_when_it_begins_and_when_it_is_over(distinct: CloudAsse
     assert (subscription["Endpoint"], subscription["TopicArn"]) == ("orders@example.com", topic)
 
 
-def test_this_accounts_alarms_may_publish(distinct: CloudAssembly) -> None:
+def test_topic_policy_allows_alarms_of_the_same_account_to_publish(distinct: CloudAssembly) -> None:
     """A topic's own policy replaces the one under which they may."""
     topic = {"Ref": distinct.one("AWS::SNS::Topic").logical_id}
     policy = distinct.one("AWS::SNS::TopicPolicy").properties
@@ -176,7 +176,7 @@ def test_this_accounts_alarms_may_publish(distinct: CloudAssembly) -> None:
     }
 
 
-def test_without_an_address_nobody_is_told(dev: CloudAssembly) -> None:
+def test_stage_without_an_email_address_has_no_topic_or_alarm_actions(dev: CloudAssembly) -> None:
     assert dev.of_type("AWS::SNS::Topic") == []
     assert not [each for each in dev.of_type(ALARM) if "AlarmActions" in each.properties]
 
@@ -188,7 +188,7 @@ def test_the_stages_of_cdk_json_synthesize_without_warnings(stage, request):
     assert "notify nobody until you set alarm_email" in annotations
 
 
-def test_only_alarms_for_silence_have_a_warm_up(otherwise):
+def test_only_alarms_that_breach_on_missing_data_have_a_warm_up(otherwise):
     alarms = [each.properties for each in otherwise.of_type(ALARM)]
     silent = [each for each in alarms if each["TreatMissingData"] == "breaching"]
     assert len(silent) == 3
@@ -197,7 +197,9 @@ def test_only_alarms_for_silence_have_a_warm_up(otherwise):
         assert each.get("WarmUpConfiguration") == expected
 
 
-def test_every_alarm_says_whose_it_is_and_what_it_means(distinct: CloudAssembly) -> None:
+def test_every_alarm_description_names_its_consumer_or_stream_and_a_reason(
+    distinct: CloudAssembly,
+) -> None:
     resolver, stack = resolver_of(distinct)
     for alarm in distinct.of_type(ALARM):
         description = resolver.resolve(stack, alarm.properties["AlarmDescription"])
@@ -237,7 +239,7 @@ def test_the_dashboard_shows_latency_lag_and_parked_keys_before_the_alarms(disti
     assert len({each["y"] for each in widgets[:above] if each["type"] == "metric"}) == 2
 
 
-def test_no_section_is_without_a_graph(otherwise: CloudAssembly) -> None:
+def test_every_dashboard_section_has_a_graph(otherwise: CloudAssembly) -> None:
     widgets = sorted(_widgets(otherwise), key=lambda each: (each["y"], each["x"]))
     kinds = [each["type"] for each in widgets]
     assert ("text", "text") not in pairwise(kinds)

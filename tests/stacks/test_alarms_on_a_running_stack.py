@@ -323,7 +323,7 @@ def test_every_line_of_every_widget_has_data(dashboard: Dashboard, evidence: Evi
 
 @pytest.mark.parametrize("function", FUNCTIONS)
 @pytest.mark.parametrize("what", sorted(AT_ONCE))
-def test_an_alarm_goes_off_in_the_minute_of_its_fault_and_not_before(
+def test_alarm_fires_in_the_minute_of_its_fault_and_not_before(
     what: str, function: str, alarms: dict[str, Alarm], evidence: Evidence
 ) -> None:
     before_ms = evidence.began_ms[AT_ONCE[what]] - 60_000

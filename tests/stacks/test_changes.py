@@ -158,7 +158,7 @@ def _paths(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
             yield prefix + name
 
 
-def test_no_setting_is_forgotten() -> None:
+def test_change_cases_cover_every_setting() -> None:
     """Both functions have the same ones. ``test_upgrades`` covers the layout."""
     paths = set(_paths(StageSettings)) - {"layout"}
     assert set(CHANGES) <= paths
@@ -201,7 +201,7 @@ def test_a_setting_can_be_changed_and_changed_back(
     assert before.templates != after.templates
 
 
-def test_nothing_is_exported_that_another_stack_could_hold_on_to(before: CloudAssembly) -> None:
+def test_stage_is_one_stack_without_exports(before: CloudAssembly) -> None:
     assert len(before.templates) == 1
     assert "Export" not in str(before.templates)
 
@@ -216,7 +216,7 @@ def test_the_docs_say_of_each_setting_what_changing_it_does() -> None:
         assert rows[name].startswith("In place") is (not types), name
 
 
-def test_other_code_replaces_nothing(
+def test_code_change_replaces_no_resource(
     before: CloudAssembly, synthesized: Synthesized, small: Path, tmp_path: Path
 ) -> None:
     other = tmp_path / "sources"
@@ -228,7 +228,7 @@ def test_other_code_replaces_nothing(
     assert lost(before, after) == conflicts(before, after) == []
 
 
-def test_two_stages_stand_side_by_side(synthesized: Synthesized, small: Path) -> None:
+def test_two_stages_have_no_conflicting_names(synthesized: Synthesized, small: Path) -> None:
     """In one account and region, also if they read one stream."""
     settings = {"stream_arn": EXISTING} | WORKER
     stages = {"stages": {"one": settings, "two": settings}}
@@ -249,7 +249,7 @@ def test_two_stages_stand_side_by_side(synthesized: Synthesized, small: Path) ->
     assert names[0] & names[1] == set()
 
 
-def test_the_check_sees_what_cloudformation_refuses(
+def test_replacement_check_detects_replaced_and_conflicting_mappings(
     before: CloudAssembly, synthesized: Synthesized, small: Path
 ) -> None:
     """The same function and stream in another mapping, and a name that is taken."""

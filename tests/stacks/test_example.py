@@ -134,7 +134,7 @@ def test_every_scheduled_event_is_a_distinct_redrive_request(copy):
     assert events[0]["Records"][0]["shardlane"] == {"redrive": {"keys": "due"}}
 
 
-def test_without_settings_it_has_no_warning_and_cannot_be_deployed(copy):
+def test_example_without_settings_has_no_warning_and_cannot_be_deployed(copy):
     made = CloudAssembly(copy / "out")
     assert "aws:cdk:warning" not in made.annotations
     assert made.manifest["artifacts"]["billing"]["environment"].endswith("/unknown-region")
@@ -143,7 +143,7 @@ def test_without_settings_it_has_no_warning_and_cannot_be_deployed(copy):
     assert "-c stream_arn" in rule["AssertDescription"]
 
 
-def test_its_log_group_expires_and_is_deleted_with_the_stack(copy):
+def test_log_group_has_a_retention_period_and_is_deleted_with_the_stack(copy):
     made = CloudAssembly(copy / "out")
     group, _ = made.follow(
         made.one("AWS::Lambda::Function").properties["LoggingConfig"]["LogGroup"]

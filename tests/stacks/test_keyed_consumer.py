@@ -117,7 +117,9 @@ def _statements(assembly: CloudAssembly) -> list[dict[str, Any]]:
     ]
 
 
-def test_their_function_is_told_where_to_park(stacks: Callable[[str], CloudAssembly]) -> None:
+def test_function_gets_the_parking_environment_variables(
+    stacks: Callable[[str], CloudAssembly],
+) -> None:
     plain = stacks("plain")
     function = plain.one("AWS::Lambda::Function")
     assert function.properties["Environment"]["Variables"] == {
@@ -147,7 +149,9 @@ def test_two_consumers_share_a_lot_under_names_of_their_own(
     assert variables[0]["PARKING_TABLE"] == variables[1]["PARKING_TABLE"]
 
 
-def test_retries_outlast_an_outage_when_it_parks(stacks: Callable[[str], CloudAssembly]) -> None:
+def test_parking_policy_raises_the_retry_limits_of_the_mapping(
+    stacks: Callable[[str], CloudAssembly],
+) -> None:
     settings = [
         (each.properties["MaximumRetryAttempts"], each.properties["MaximumRecordAgeInSeconds"])
         for each in stacks("shared").of_type("AWS::Lambda::EventSourceMapping")
@@ -155,7 +159,7 @@ def test_retries_outlast_an_outage_when_it_parks(stacks: Callable[[str], CloudAs
     assert settings == [(2_000, -1), (10, 3_600)]
 
 
-def test_a_registered_consumer_is_read_and_its_stream_too(
+def test_mapping_reads_a_registered_consumer_with_access_to_its_stream(
     stacks: Callable[[str], CloudAssembly],
 ) -> None:
     shared = stacks("shared")
@@ -173,7 +177,9 @@ def test_an_imported_function_is_granted_through_its_role(
     assert foreign.of_type("AWS::Lambda::Function") == []
 
 
-def test_a_streams_own_key_is_granted(stacks: Callable[[str], CloudAssembly]) -> None:
+def test_function_is_granted_the_kms_keys_of_the_stream_and_the_bucket(
+    stacks: Callable[[str], CloudAssembly],
+) -> None:
     foreign = stacks("foreign")
     granted = {
         foreign.follow(statement["Resource"])[0].logical_id[:9]: statement["Action"]
@@ -186,7 +192,7 @@ def test_a_streams_own_key_is_granted(stacks: Callable[[str], CloudAssembly]) ->
     }
 
 
-def test_it_can_take_over_at_a_time(stacks: Callable[[str], CloudAssembly]) -> None:
+def test_mapping_can_start_at_a_timestamp(stacks: Callable[[str], CloudAssembly]) -> None:
     properties = _mapping(stacks("foreign")).properties
     assert properties["StartingPosition"] == "AT_TIMESTAMP"
     assert properties["StartingPositionTimestamp"] == 1_780_000_000
@@ -213,7 +219,7 @@ def _cdks_own(stream: Any, **changed: Any) -> Any:
     return KinesisEventSource(stream, starting_position=position, batch_size=10, **changed)
 
 
-def test_a_mapping_that_runs_is_adopted_in_place(tmp_path: Path) -> None:
+def test_existing_mapping_is_adopted_in_place(tmp_path: Path) -> None:
     from stacks.constructs import KeyedConsumer
 
     before = _connected(
@@ -239,7 +245,7 @@ def test_a_mapping_that_runs_is_adopted_in_place(tmp_path: Path) -> None:
     assert new.properties["FunctionResponseTypes"] == ["ReportBatchItemFailures"]
 
 
-def test_replaced_instead_of_adopted_it_would_fail(tmp_path: Path) -> None:
+def test_existing_mapping_conflicts_with_its_replacement_unless_adopted(tmp_path: Path) -> None:
     from stacks.constructs import KeyedConsumer
 
     before = _connected(
@@ -264,7 +270,9 @@ def test_replaced_instead_of_adopted_it_would_fail(tmp_path: Path) -> None:
         ("a window", r"adopts must not have a tumbling_window"),
     ],
 )
-def test_what_cannot_go_on_is_refused(tmp_path: Path, case: str, refusal: str) -> None:
+def test_adopting_an_incompatible_mapping_is_rejected(
+    tmp_path: Path, case: str, refusal: str
+) -> None:
     def connect(stack: Any, function: Any, stream: Any) -> None:
         from aws_cdk import Duration
         from aws_cdk import aws_kinesis as kinesis
@@ -317,7 +325,7 @@ def test_a_mapping_that_cannot_keep_the_contract_is_refused(
         MappingProps(**chosen)
 
 
-def test_a_consumers_name_is_one_that_the_lot_takes() -> None:
+def test_invalid_consumer_name_is_rejected() -> None:
     from stacks.constructs import LotPart
 
     with pytest.raises(ValueError, match=r"consumer must be 1 to 100 letters.* got 'b#c'"):

@@ -77,7 +77,7 @@ def test_a_handler_imports_from_the_layer_as_it_is_packaged(layer: Path, functio
     assert all(Path(each).is_relative_to(layer) for each in files), files
 
 
-def test_nothing_in_the_layer_imports_what_was_left_out(layer: Path) -> None:
+def test_layer_imports_no_module_that_it_omits(layer: Path) -> None:
     """Also where an import waits in a function."""
     imported = {
         name for path in layer.rglob("*.py") for name in _imports(ast.parse(path.read_bytes()))
@@ -104,7 +104,7 @@ def _is_there(layer: Path, name: str) -> bool:
     return path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
 
 
-def test_the_package_says_that_it_is_typed(layer: Path) -> None:
+def test_package_has_a_py_typed_marker(layer: Path) -> None:
     assert (layer / "shardlane" / "py.typed").is_file()
 
 
@@ -113,7 +113,7 @@ PINNED = re.findall(r"^([a-z0-9-]+)==(\S+)", REQUIREMENTS.read_text("utf-8"), re
 NAMES = [name for name, _ in PINNED]
 
 
-def test_the_layer_holds_powertools_and_what_it_needs() -> None:
+def test_layer_dependencies_are_powertools_and_its_requirements() -> None:
     assert NAMES == ["aws-lambda-powertools", "jmespath", "typing-extensions"]
 
 
@@ -125,12 +125,12 @@ def test_every_pin_has_hashes() -> None:
 
 
 @pytest.mark.parametrize(("name", "pinned"), PINNED, ids=NAMES)
-def test_the_tests_run_what_the_layer_holds(name: str, pinned: str) -> None:
+def test_installed_versions_match_the_layers_pins(name: str, pinned: str) -> None:
     assert version(name) == pinned
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_the_layer_holds_is_pure_python(name: str) -> None:
+def test_layer_dependencies_are_pure_python(name: str) -> None:
     """Without network: the wheel says so, and the installed one has no machine code. The pins name
     no other wheel of the version: ``Root-Is-Purelib`` wheels are the same for every platform."""
     installed = distribution(name)
@@ -141,7 +141,7 @@ def test_what_the_layer_holds_is_pure_python(name: str) -> None:
     assert not suffixes & pip_install.COMPILED_SUFFIXES
 
 
-def test_a_layer_that_was_filled_holds_no_compiled_file() -> None:
+def test_built_dependencies_layer_contains_no_compiled_file() -> None:
     filled = [
         folder
         for assembly in (ROOT / "cdk.out", ROOT / "out" / "assembly")
@@ -163,7 +163,7 @@ def test_a_compiled_file_is_refused_by_name(tmp_path: Path, name: str) -> None:
         clean(tmp_path)
 
 
-def test_what_two_installations_do_not_share_is_removed(tmp_path: Path) -> None:
+def test_clean_removes_installation_specific_files(tmp_path: Path) -> None:
     info = tmp_path / "jmespath-1.1.0.dist-info"
     for path in (
         tmp_path / "jmespath" / "parser.py",
@@ -181,14 +181,14 @@ def test_what_two_installations_do_not_share_is_removed(tmp_path: Path) -> None:
     assert left == {"jmespath/parser.py", f"{info.name}/METADATA", f"{info.name}/LICENSE"}
 
 
-def test_pips_own_words_are_in_the_error(tmp_path: Path) -> None:
+def test_install_error_includes_the_output_of_pip(tmp_path: Path) -> None:
     broken = tmp_path / "requirements.txt"
     broken.write_text("no requirement at all\n")  # refused before pip asks any index
     with pytest.raises(BundleError, match=r"(?s)could not install .*requirements\.txt:.*Invalid"):
         pip_install.install(broken, tmp_path / "python")
 
 
-def test_a_python_without_pip_is_told_how_to_get_it(
+def test_missing_pip_error_suggests_ensurepip(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "pip", None)
@@ -231,7 +231,7 @@ def test_two_synths_give_equal_hashes(sources: Path, synthesized: Synthesized) -
     assert set(once.asset_hashes()) == ASSETS
 
 
-def test_leftovers_change_no_hash(sources: Path, synthesized: Synthesized) -> None:
+def test_stray_files_do_not_change_asset_hashes(sources: Path, synthesized: Synthesized) -> None:
     clean = synthesized(sources=sources).asset_hashes()
     for path in LEFTOVERS:
         (sources / path).parent.mkdir(parents=True, exist_ok=True)

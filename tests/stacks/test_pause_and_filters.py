@@ -156,7 +156,7 @@ def test_synthesis_states_the_limit_and_an_alarm_fires_at_half_of_it(
     assert history.index("ALARM") * period_min == after_min
 
 
-def test_a_pause_without_alarms_says_so(made):
+def test_pause_without_alarms_gets_a_warning(made):
     (warning,) = warnings_of(made, "unwatched")
     assert "retention period of 24 hours" in warning
     assert "has no alarms" in warning

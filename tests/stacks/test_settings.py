@@ -24,7 +24,7 @@ def _refusal(values: object) -> str:
     return str(refused.value)
 
 
-def test_what_a_stage_leaves_out_has_its_default() -> None:
+def test_omitted_stage_settings_get_their_defaults() -> None:
     assert _dev({}) == StageSettings()
     changed = _dev({"efo": {"mapping": {"batch_size": 7}}})
     assert changed.efo.mapping.batch_size == 7
@@ -49,7 +49,7 @@ def test_the_stages_of_cdk_json_are_valid(stage: str) -> None:
         ("dev", {"dev": 5}, "stages.dev must be an object, got 5"),
     ],
 )
-def test_a_stage_is_one_that_there_is(stage: str, stages: object, refusal: str) -> None:
+def test_unknown_stage_is_rejected(stage: str, stages: object, refusal: str) -> None:
     with pytest.raises(SettingsError) as refused:
         stage_settings(stage, stages)
     assert str(refused.value).startswith(refusal)
@@ -76,7 +76,7 @@ def _nested(path: str, value: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("path", "low", "high"), [(k, *v) for k, v in RANGES.items()])
-def test_the_services_ranges(path: str, low: int, high: int) -> None:
+def test_settings_are_limited_to_the_service_ranges(path: str, low: int, high: int) -> None:
     for inside in (low, high):
         _dev(_nested(path, inside))
     for outside in (low - 1, high + 1):
@@ -116,7 +116,7 @@ def test_lambdas_newest_limits_are_allowed() -> None:
         ("efo", 5, "an object"),
     ],
 )
-def test_a_value_that_is_not_allowed_is_named_with_what_is(
+def test_invalid_value_is_rejected_with_the_allowed_values(
     path: str, value: Any, allowed: str
 ) -> None:
     refusal = _refusal(_nested(path, value))
@@ -126,11 +126,11 @@ def test_a_value_that_is_not_allowed_is_named_with_what_is(
 
 
 @pytest.mark.parametrize("path", ["efo.mapping.batchsize", "stage"])
-def test_a_key_that_is_no_setting_is_named(path: str) -> None:
+def test_unknown_setting_is_rejected_by_name(path: str) -> None:
     assert _refusal(_nested(path, 5)).startswith(f"stages.dev.{path} is not a setting; ")
 
 
-def test_a_tag_of_aws_is_refused() -> None:
+def test_tag_with_the_aws_prefix_is_rejected() -> None:
     assert "not start with aws:" in _refusal({"tags": {"aws:cloudformation": "x"}})
 
 
@@ -148,9 +148,9 @@ def test_a_tag_of_aws_is_refused() -> None:
         ({"efo": {"parking_consumer": "lambda-standard"}}, "the parking_consumer and worker.name"),
     ],
 )
-def test_settings_that_contradict_each_other(values: dict[str, Any], refusal: str) -> None:
+def test_contradictory_settings_are_rejected(values: dict[str, Any], refusal: str) -> None:
     assert _refusal(values).startswith(f"stages.dev: {refusal}")
 
 
-def test_of_an_attached_stream_the_retention_can_be_told() -> None:
+def test_retention_can_be_specified_for_an_attached_stream() -> None:
     assert _dev({"stream_arn": EXISTING, "stream_retention_hours": 48}).stream_retention_hours == 48

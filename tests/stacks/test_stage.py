@@ -45,7 +45,9 @@ def test_an_existing_stream_is_attached_and_none_is_created(synthesized: Synthes
     assert losing.properties["Threshold"] == 48 * 3_600_000
 
 
-def test_prod_keeps_what_dev_deletes(dev: CloudAssembly, prod: CloudAssembly) -> None:
+def test_prod_retains_the_stateful_resources_that_dev_deletes(
+    dev: CloudAssembly, prod: CloudAssembly
+) -> None:
     """And what a failed first deployment left would not be in the way of the next."""
     keeping = (STREAM, "AWS::SQS::Queue", "AWS::Logs::LogGroup", TABLE)
     for assembly, expected in ((dev, "Delete"), (prod, "RetainExceptOnCreate")):
@@ -109,7 +111,7 @@ def _allowed(assembly: CloudAssembly, function: dict[str, Any]) -> list[tuple[An
     return found
 
 
-def test_a_function_may_read_its_source_tell_and_park(distinct: CloudAssembly) -> None:
+def test_function_role_allows_only_its_logs_queue_source_and_table(distinct: CloudAssembly) -> None:
     shared = [
         (WRITE_LOGS, "AWS::Logs::LogGroup"),
         ("sqs:SendMessage", "AWS::SQS::Queue"),
@@ -121,7 +123,7 @@ def test_a_function_may_read_its_source_tell_and_park(distinct: CloudAssembly) -
     assert _allowed(distinct, _function(distinct, "read-pushed")) == pushed
 
 
-def test_with_a_bucket_and_a_key_it_may_use_these(otherwise: CloudAssembly) -> None:
+def test_function_role_allows_the_configured_bucket_and_kms_key(otherwise: CloudAssembly) -> None:
     function = otherwise.one(FUNCTION, Timeout=900).properties
     assert _allowed(otherwise, function) == [
         (WRITE_LOGS, "AWS::Logs::LogGroup"),
@@ -141,7 +143,7 @@ def test_the_load_function_may_put_records(distinct: CloudAssembly) -> None:
     ]
 
 
-def test_there_are_no_other_roles_and_lambda_alone_takes_them(distinct: CloudAssembly) -> None:
+def test_every_role_belongs_to_a_function_and_trusts_only_lambda(distinct: CloudAssembly) -> None:
     roles = distinct.of_type("AWS::IAM::Role")
     functions = distinct.of_type(FUNCTION)
     assert {each.logical_id for each in roles} == {
@@ -154,7 +156,9 @@ def test_there_are_no_other_roles_and_lambda_alone_takes_them(distinct: CloudAss
 
 
 @pytest.mark.parametrize("variant", ["distinct", "otherwise", "dev", "prod"])
-def test_nothing_is_allowed_on_everything(variant: str, request: pytest.FixtureRequest) -> None:
+def test_no_policy_allows_a_wildcard_action_resource_or_principal(
+    variant: str, request: pytest.FixtureRequest
+) -> None:
     assembly: CloudAssembly = request.getfixturevalue(variant)
     for statement in (
         statement
@@ -170,7 +174,7 @@ def test_nothing_is_allowed_on_everything(variant: str, request: pytest.FixtureR
         assert statement.get("Principal") not in ("*", {"AWS": "*"}), statement
 
 
-def test_a_function_waits_for_what_it_may_do(distinct: CloudAssembly) -> None:
+def test_each_function_depends_on_the_policy_of_its_role(distinct: CloudAssembly) -> None:
     """Lambda checks the role when the mapping is created, so the policy has to be there."""
     for function in distinct.of_type(FUNCTION):
         role = {"Ref": _role(distinct, function.properties).logical_id}

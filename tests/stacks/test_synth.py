@@ -29,14 +29,14 @@ from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.conftest import DISTINCT, ECR_IMAGE, OTHERWISE, Synthesized
 
 
-def test_a_missing_node_is_named_with_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_node_error_states_the_required_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("JSII_NODE", "no-such-node")
     with pytest.raises(NodeError, match=r"needs Node\.js 22 or later, and `no-such-node` is not"):
         prepare_node()
 
 
 @pytest.mark.parametrize("version", ["v18.20.4", "v8.0.0", "", "20.1.0"])
-def test_an_old_or_odd_node_is_refused(version: str) -> None:
+def test_old_or_unrecognized_node_version_is_rejected(version: str) -> None:
     with pytest.raises(NodeError, match=r"needs Node\.js 22 or later; `node --version` printed"):
         check_version("node", version)
 
@@ -47,7 +47,7 @@ def test_a_newer_node_is_fine(version: str) -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "20"), ("18", "18,20"), ("20", "20")])
-def test_what_the_user_silenced_stays_silenced(
+def test_node_warning_setting_of_the_user_is_preserved(
     monkeypatch: pytest.MonkeyPatch, before: str, after: str
 ) -> None:
     monkeypatch.setenv(SILENCE, before)
@@ -62,7 +62,7 @@ def test_a_bad_setting_stops_synthesis_before_anything_is_written(tmp_path: Path
     assert not list((tmp_path / "out").glob("*.template.json"))
 
 
-def test_a_layer_that_pip_cannot_fill_says_why(tmp_path: Path) -> None:
+def test_synthesis_reports_the_pip_error_when_a_layer_install_fails(tmp_path: Path) -> None:
     """Through Node.js and back; the pin is malformed, so pip fails before it asks any index."""
     for folder in ("functions", "layers"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
@@ -72,7 +72,7 @@ def test_a_layer_that_pip_cannot_fill_says_why(tmp_path: Path) -> None:
         synthesize(tmp_path / "out", sources=tmp_path)
 
 
-def test_context_goes_over_that_of_cdk_json(synthesized: Synthesized) -> None:
+def test_context_overrides_cdk_json(synthesized: Synthesized) -> None:
     assert set(synthesized(stage="prod").templates) == {"shardlane-prod"}
 
 
@@ -87,7 +87,7 @@ def _run_app(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_app_py_says_in_one_line_what_is_missing() -> None:
+def test_app_py_reports_missing_node_in_one_line() -> None:
     done = _run_app(JSII_NODE="no-such-node")
     assert done.returncode == 1
     assert done.stderr.startswith("error: the AWS CDK needs Node.js 22 or later")
@@ -114,7 +114,7 @@ def lint(assembly: CloudAssembly, capsys: pytest.CaptureFixture[str]) -> tuple[s
     return {main(("lint", str(path))) for path in paths}, capsys.readouterr().out
 
 
-def test_our_own_lint_finds_nothing(
+def test_shardlane_lint_has_no_findings_for_dev_and_prod(
     dev: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """What it says to others holds here too."""
@@ -125,7 +125,9 @@ def test_our_own_lint_finds_nothing(
         assert "0 findings in 2 Kinesis mappings" in said
 
 
-def test_our_own_lint_looks(synthesized: Synthesized, capsys: pytest.CaptureFixture[str]) -> None:
+def test_shardlane_lint_reports_an_oversized_batch_in_a_stage(
+    synthesized: Synthesized, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Batches that cannot fill are a finding."""
     large = {"standard": {"mapping": {"batch_size": 10_000}}}
     statuses, said = lint(synthesized(large | {"policy": "stop"}), capsys)
@@ -177,14 +179,14 @@ def _reported(folder: Path) -> list[tuple[str, str]]:
     [DISTINCT | {"worker": {"image": ECR_IMAGE}, "payload_bucket": True}, OTHERWISE],
     ids=["distinct", "otherwise"],
 )
-def test_nothing_is_found_that_has_no_reason(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_cdk_nag_has_no_unacknowledged_findings(tmp_path: Path, settings: dict[str, Any]) -> None:
     build = runpy.run_path(str(ROOT / "app.py"))["build"]
     found = _findings(tmp_path, build, stage="test", stages={"test": settings})
     assert found == []
 
 
 @pytest.mark.long("it runs a linter on synthesized templates")
-def test_the_packs_look(tmp_path: Path) -> None:
+def test_cdk_nag_reports_a_queue_that_does_not_require_tls(tmp_path: Path) -> None:
     """In an app that acknowledges what ours does, but takes messages over plain HTTP."""
 
     def build(app: Any) -> None:
@@ -249,7 +251,7 @@ def _text(body: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("stage", ["dev", "prod", "distinct", "otherwise"])
-def test_a_stage_is_as_its_snapshot(stage: str, request: pytest.FixtureRequest) -> None:
+def test_stage_matches_its_snapshot(stage: str, request: pytest.FixtureRequest) -> None:
     now = snapshot(request.getfixturevalue(stage))
     path = FOLDER / f"{stage}.txt"
     if os.environ.get("UPDATE_SNAPSHOTS"):
@@ -258,7 +260,9 @@ def test_a_stage_is_as_its_snapshot(stage: str, request: pytest.FixtureRequest) 
     assert now.splitlines() == path.read_text("utf-8").splitlines()
 
 
-def test_a_change_shows_and_code_does_not(dev: CloudAssembly, prod: CloudAssembly) -> None:
+def test_snapshot_differs_between_stages_and_masks_asset_hashes(
+    dev: CloudAssembly, prod: CloudAssembly
+) -> None:
     assert snapshot(dev) != snapshot(prod)
     assert not _ASSET.search(snapshot(dev))
     assert "ASSET" in snapshot(dev)

@@ -84,7 +84,7 @@ def test_the_command_is_one_that_the_worker_understands(otherwise: CloudAssembly
     assert given.handler_timeout == 45
 
 
-def test_it_drains_before_it_is_killed(otherwise: CloudAssembly) -> None:
+def test_drain_timeout_ends_before_the_container_stop_timeout(otherwise: CloudAssembly) -> None:
     deployed = container(otherwise)
     assert deployed["StopTimeout"] == 90
     assert command(otherwise).drain <= deployed["StopTimeout"] - 15
@@ -122,7 +122,7 @@ def test_the_health_check_follows_the_status_port(otherwise, status, exit_code):
     assert (done.returncode, done.stderr) == (exit_code, b"")
 
 
-def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
+def test_worker_has_no_ingress_and_only_https_egress(otherwise: CloudAssembly) -> None:
     group = otherwise.one("AWS::EC2::SecurityGroup").properties
     assert "SecurityGroupIngress" not in group
     (outwards,) = group["SecurityGroupEgress"]
@@ -130,7 +130,9 @@ def test_nobody_can_call_it(otherwise: CloudAssembly) -> None:
     assert otherwise.of_type("AWS::EC2::NatGateway") == []
 
 
-def test_an_image_of_ones_own_is_built_later_and_it_parks(synthesized: Synthesized) -> None:
+def test_custom_image_is_staged_without_a_build_and_its_worker_parks(
+    synthesized: Synthesized,
+) -> None:
     """Synthesis stages the files and builds nothing: no Docker runs here."""
     built = synthesized({"worker": {"image": "built"}, "stream_arn": STREAM_ARN})
     assert container(built)["Image"]
@@ -203,20 +205,22 @@ def test_there_is_one_alarm_for_each_fault(alarms: dict[str, Alarm]) -> None:
     assert set(alarms) == set(ILL)
 
 
-def test_no_worker_no_alarm(dev: CloudAssembly) -> None:
+def test_stage_without_a_worker_has_no_worker_alarms(dev: CloudAssembly) -> None:
     names = [each.properties["AlarmName"] for each in dev.of_type("AWS::CloudWatch::Alarm")]
     assert not [name for name in names if name.endswith(("-silent", "-held-up", "-gaps"))]
 
 
 @pytest.mark.parametrize("what", sorted(ILL))
-def test_it_goes_off_and_not_before(what: str, alarms: dict[str, Alarm]) -> None:
+def test_worker_alarm_fires_after_its_evaluation_periods_and_not_before(
+    what: str, alarms: dict[str, Alarm]
+) -> None:
     ill, after_min = ILL[what]
     states = alarms[what].history(recorded(told(ill), START_MS, MINUTES))
     assert states.index("ALARM") == BEFORE_MIN + after_min - 1
 
 
 @pytest.mark.parametrize("what", sorted(ILL))
-def test_a_worker_that_is_well_raises_nothing(what: str, alarms: dict[str, Alarm]) -> None:
+def test_healthy_worker_fires_no_alarm(what: str, alarms: dict[str, Alarm]) -> None:
     states = alarms[what].history(recorded(told(WELL), START_MS, MINUTES))
     assert "ALARM" not in states
     assert states[-1] == "OK"
@@ -277,7 +281,7 @@ def metrics(row: Iterable[Widget]) -> list[Metric]:
     return [each for each in found if each]
 
 
-def test_the_row_is_the_last_and_changes_nothing_above_it(
+def test_worker_row_is_appended_to_the_dashboard_without_changing_other_widgets(
     otherwise: CloudAssembly, row: tuple[Widget, ...], without: tuple[Widget, ...]
 ) -> None:
     assert widgets_of(otherwise) == (*without, *row)
@@ -286,7 +290,7 @@ def test_the_row_is_the_last_and_changes_nothing_above_it(
     assert min(each.y for each in row) > max(each.y for each in without)
 
 
-def test_every_line_is_of_a_metric_that_the_deployed_command_writes(
+def test_worker_graphs_use_only_metrics_that_the_deployed_command_publishes(
     otherwise: CloudAssembly, row: tuple[Widget, ...]
 ) -> None:
     known = {(each.namespace, each.name, each.dimensions) for each in written(otherwise, WELL)}
@@ -295,7 +299,7 @@ def test_every_line_is_of_a_metric_that_the_deployed_command_writes(
     assert {name for _, name, _ in known - shown} == NOT_SHOWN
 
 
-def test_what_is_counted_since_the_line_before_is_added_up_and_nothing_else(
+def test_worker_graphs_use_the_sum_statistic_only_for_counters(
     otherwise: CloudAssembly, row: tuple[Widget, ...]
 ) -> None:
     """Of two equal reports the second has counted nothing."""
@@ -305,7 +309,7 @@ def test_what_is_counted_since_the_line_before_is_added_up_and_nothing_else(
     assert {each.name for each in metrics(row) if each.stat == "Sum"} == counted - NOT_SHOWN
 
 
-def test_every_line_has_data_and_the_shards_show_who_has_none(
+def test_every_worker_graph_has_data_and_shows_a_worker_without_shards(
     otherwise: CloudAssembly, row: tuple[Widget, ...]
 ) -> None:
     data = [*written(otherwise, BUSY), *written(otherwise, replace(WELL, shards=()))]

@@ -33,7 +33,7 @@ def test_a_name_imported_from_the_package_closes_a_cycle(tmp_path):
     assert list(import_cycles(folder)) == ["import cycle: pkg → pkg.a → pkg"]
 
 
-def test_a_submodule_imported_from_the_package_does_not(tmp_path):
+def test_submodule_imported_from_the_package_does_not_close_a_cycle(tmp_path):
     folder = package(tmp_path, __init__="from pkg.a import A", a="from pkg import b", b="")
     assert list(import_cycles(folder)) == []
 

@@ -51,11 +51,13 @@ def test_this_repository_keeps_its_rules() -> None:
         (CONSTRUCTS, "shardlane", False),
     ],
 )
-def test_who_may_import_whom(rule: import_directions.Rule, module: str, expected: bool) -> None:
+def test_import_rules_allow_only_the_permitted_modules(
+    rule: import_directions.Rule, module: str, expected: bool
+) -> None:
     assert allowed(module, rule) is expected
 
 
-def test_boto3_must_not_come_with_the_package() -> None:
+def test_eager_import_of_boto3_by_the_package_is_reported() -> None:
     imported = {
         "shardlane": {"shardlane.record"},
         "shardlane.record": {"json", "shardlane", "shardlane.store"},
@@ -92,7 +94,7 @@ def test_package_must_not_import_a_module_that_imports_it(tmp_path, source) -> N
     assert list(mutual_imports(import_graph(package), "app.parking")) == []
 
 
-def test_what_counts_as_top_level() -> None:
+def test_imports_are_classified_as_top_level_or_lazy() -> None:
     source = """
 import a
 if TYPE_CHECKING:

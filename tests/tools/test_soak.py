@@ -15,7 +15,7 @@ def run(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
 
 
 @pytest.mark.long("it runs a part of the soak tests")
-def test_a_share_of_a_soak_runs_and_passes(
+def test_fraction_of_a_soak_runs_and_passes(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, "--only", "histories", "--share", "0.0001", "--seed", "7") == 0
@@ -42,7 +42,7 @@ def test_a_failure_is_printed_with_the_command_that_repeats_it(
     assert said.endswith("failed: one\n")
 
 
-def test_every_file_that_draws_examples_is_among_the_properties() -> None:
+def test_properties_soak_includes_hypothesis_tests_and_passes_the_seed() -> None:
     arguments = soak.properties(5, 7).arguments
     assert "tests/lab/kinesis/test_stream_properties.py" in arguments
     assert "--hypothesis-seed=7" in arguments

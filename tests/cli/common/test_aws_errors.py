@@ -49,7 +49,7 @@ def test_each_error_is_one_line(error: Exception, text: str) -> None:
     assert caught.value.__cause__ is error
 
 
-def test_an_address_that_nobody_answers_at_is_traced_to_its_variable(
+def test_unreachable_endpoint_error_names_its_environment_variable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     error = aws.EndpointConnectionError(endpoint_url="http://127.0.0.1:9/2015-03-31/functions/f")
@@ -59,12 +59,12 @@ def test_an_address_that_nobody_answers_at_is_traced_to_its_variable(
     assert '/f" from AWS_ENDPOINT_URL_LAMBDA. If that local stack' in explanation(error)
 
 
-def test_a_parking_stores_error_keeps_its_place_and_is_explained() -> None:
+def test_parking_store_error_names_the_table_and_explains_the_aws_error() -> None:
     with pytest.raises(ShardlaneError) as caught, explained(), parking_errors("table parking"):
         raise aws.NoCredentialsError
     assert str(caught.value).startswith("table parking: no credentials found")
 
 
-def test_what_is_wrong_with_the_lot_itself_stays_what_it_is() -> None:
+def test_parking_error_without_an_aws_cause_is_unchanged() -> None:
     with pytest.raises(ParkingError, match="is not what was parked"), explained():
         raise ParkingError("bucket payloads: k is not what was parked")

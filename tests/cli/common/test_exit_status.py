@@ -26,7 +26,7 @@ sys.exit(exit_status("tool", lambda: print("x" * 100_000, flush=True) or 0, Look
     ],
     ids=["problem", "kind of it", "ctrl-c"],
 )
-def test_what_ends_a_command(
+def test_expected_exception_sets_the_exit_status_and_message(
     raised: BaseException, status: int, said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def execute() -> int:
@@ -36,11 +36,11 @@ def test_what_ends_a_command(
     assert capsys.readouterr().err == said
 
 
-def test_a_command_says_its_own_status() -> None:
+def test_return_value_of_a_command_is_its_exit_status() -> None:
     assert exit_status("tool", lambda: 7, LookupError) == 7
 
 
-def test_what_nobody_planned_keeps_its_trace() -> None:
+def test_unexpected_exception_propagates() -> None:
     def execute() -> int:
         raise OSError("no space left")
 
@@ -59,7 +59,7 @@ def test_output_to_a_full_disk_is_an_error(size: int) -> None:
     assert (done.returncode, done.stderr) == (2, b"tool: cannot write: No space left on device\n")
 
 
-def test_a_reader_that_has_enough_gets_no_trace() -> None:
+def test_closed_output_pipe_exits_with_1_without_a_traceback() -> None:
     process = subprocess.Popen(
         [sys.executable, "-c", UNREAD], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )

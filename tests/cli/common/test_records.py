@@ -83,7 +83,7 @@ def test_shards_are_listed_through_every_page_with_the_token_alone() -> None:
     assert [each["ShardId"] for each in read.shards()] == ["a", "b"]
 
 
-def test_a_record_is_the_one_of_exactly_that_number() -> None:
+def test_find_returns_only_the_record_with_the_exact_sequence_number() -> None:
     read, _, _ = reader(a=[[12, 14]])
     (found,) = read.find("12")
     assert (found.shard_id, found.sequence_number, found.arrival_ms) == ("a", "12", AT_MS)
@@ -100,33 +100,35 @@ def test_a_record_is_looked_for_only_in_shards_that_may_have_it() -> None:
     assert read.find("7") == []
 
 
-def test_empty_pages_are_passed_slowly() -> None:
+def test_reader_pauses_between_pages_and_continues_past_empty_ones() -> None:
     read, kinesis, clock = reader(a=[[], [], [5, 6], [7]])
     assert [each.sequence_number for each in read.records("a", "5", most=3)] == ["5", "6", "7"]
     assert clock.slept_s == [PAUSE_S] * 3
     assert [each["Limit"] for each in kinesis.reads] == [3, 3, 3, 1]
 
 
-def test_a_shard_of_nothing_but_empty_pages_is_left() -> None:
+def test_reader_stops_at_the_limit_of_empty_pages() -> None:
     read, kinesis, _ = reader(a=[[]] * 100)
     assert list(read.records("a", "5", most=1)) == []
     assert len(kinesis.reads) == MOST_EMPTY_PAGES
 
 
-def test_the_tip_is_an_end() -> None:
+def test_reader_stops_at_the_tip_of_the_shard() -> None:
     read, kinesis, _ = reader(a=[[5], []])
     assert len(list(read.records("a", "5", most=9))) == 1
     assert len(kinesis.reads) == 2
 
 
 @pytest.mark.parametrize(("until_ms", "there"), [(AT_MS, True), (AT_MS - 1, False)], ids=str)
-def test_the_first_record_of_a_time_counts_only_within_it(until_ms: int, there: bool) -> None:
+def test_first_since_returns_a_record_only_within_the_time_range(
+    until_ms: int, there: bool
+) -> None:
     read, kinesis, _ = reader(a=[[5]])
     assert (read.first_since("a", AT_MS - 9, until_ms) is not None) is there
     assert kinesis.positions[0]["Timestamp"] == (AT_MS - 9) / 1000
 
 
-def test_any_other_refusal_is_an_error() -> None:
+def test_find_propagates_access_denied() -> None:
     read, kinesis, _ = reader(a=[[5]])
 
     def denied(**request: Any) -> Any:

@@ -13,7 +13,7 @@ CONFIGURATION = {
 CAUSE = f"(AccessDeniedException: Not allowed). Check that you have kms:Decrypt on {KEY}"
 
 
-def test_a_command_on_the_lot_prints_the_error(run, function, monkeypatch):
+def test_parked_reports_why_the_function_environment_is_unreadable(run, function, monkeypatch):
     monkeypatch.setattr(function, "get_function_configuration", lambda **_: CONFIGURATION)
     error = " ".join(run("parked", status=2).err.split())
     assert CAUSE in error

@@ -44,7 +44,7 @@ HANDLER = ("--handler", "os:getcwd")
         ((*HANDLER, "--key", "id"), "--key must have the form MODULE:FUNCTION"),
     ],
 )
-def test_what_makes_no_sense_is_refused_with_what_is_allowed(
+def test_invalid_arguments_exit_with_2_and_state_the_problem(
     arguments: tuple[str, ...], problem: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["consume", "orders", *arguments, "--region", "eu-west-1", "--quiet"]) == 2
@@ -62,7 +62,7 @@ def test_park_is_the_recommended_policy_for_every_error() -> None:
     assert (parking.action, parking.attempts) == (Action.PARK, 7)
 
 
-def test_a_handler_whose_own_import_fails_says_which(
+def test_handler_import_error_names_the_missing_module(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "orders_with_a_missing_import.py").write_text("import nowhere_to_be_found\n")
@@ -96,7 +96,7 @@ STATS = Stats(
 )
 
 
-def test_a_line_says_how_it_goes() -> None:
+def test_status_line_shows_rate_lag_and_counters() -> None:
     assert line("orders", STATS, 752.0) == (
         "orders: 752 records/s, 1,500 handled, lag 12 s, 2 shards, 1 dropped, 2 parked, "
         "4 throttles, 1 blocked key, slowest shardId-000000000003 at 42"
@@ -115,7 +115,7 @@ class Running:
         return self._stats.pop()
 
 
-def test_it_says_a_line_every_five_seconds(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_line_is_printed_every_five_seconds(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
         given = argparse.Namespace(stream="orders", keys=False, quiet=False)
         task = asyncio.create_task(tell(Running(STATS, STATS), given))
@@ -128,7 +128,7 @@ def test_it_says_a_line_every_five_seconds(capsys: pytest.CaptureFixture[str]) -
     assert second.startswith("orders: 0 records/s")
 
 
-def test_the_last_line_says_what_was_left() -> None:
+def test_final_line_reports_totals_and_undrained_shards() -> None:
     counters = Counters(handled=12)
     clean = farewell("orders", RunResult(counters, ()))
     assert clean.endswith("12 handled, 0 dropped, 0 parked; all running handlers finished")

@@ -78,7 +78,9 @@ LEFT_ALONE = [
 @pytest.mark.parametrize(
     ("rule", "inspected"), FOUND, ids=[f"{n}-{rule}" for n, (rule, _) in enumerate(FOUND)]
 )
-def test_found(rule: str, inspected: Inspected) -> None:
+def test_each_rule_reports_a_finding_with_location_reason_and_fix(
+    rule: str, inspected: Inspected
+) -> None:
     (finding,) = lint(inspected)
     assert finding.rule == rule
     assert finding.where
@@ -86,7 +88,7 @@ def test_found(rule: str, inspected: Inspected) -> None:
 
 
 @pytest.mark.parametrize("inspected", LEFT_ALONE, ids=range(len(LEFT_ALONE)))
-def test_left_alone(inspected: Inspected) -> None:
+def test_safe_configurations_have_no_findings(inspected: Inspected) -> None:
     assert lint(inspected) == []
 
 
@@ -95,7 +97,9 @@ def test_left_alone(inspected: Inspected) -> None:
     [(1_024, 3_256, False), (1_024, 3_257, True), (65_536, 71, False), (65_536, 72, True)],
     ids=str,
 )
-def test_what_fits_into_an_event(record_bytes: int, batch_size: int, found: bool) -> None:
+def test_batch_is_reported_only_if_it_exceeds_the_event_size_limit(
+    record_bytes: int, batch_size: int, found: bool
+) -> None:
     """6 MiB over base64 of the data and 564 bytes of envelope."""
     assert bool(lint(mappings(batch_size=batch_size), record_bytes)) is found
 
@@ -161,7 +165,7 @@ Resources:
 """
 
 
-def test_yaml_with_short_forms_parameters_conditions_and_sam_events() -> None:
+def test_yaml_short_forms_parameters_conditions_and_sam_events_are_parsed() -> None:
     inspected = inspect_template(parse_template(YAML, "template.yaml"))
     found = {each.where: each for each in inspected.readers}
     assert list(found) == ["Standard", "FanOut", "Function.Events.Orders"]
@@ -195,7 +199,7 @@ SOURCES: list[tuple[Any, bool | None]] = [
 @pytest.mark.parametrize(
     ("source", "fan_out"), SOURCES, ids=[json.dumps(source) for source, _ in SOURCES]
 )
-def test_what_a_mapping_reads_is_known_however_it_is_named(
+def test_source_type_is_recognized_in_every_form_of_reference(
     source: Any, fan_out: bool | None
 ) -> None:
     properties = {"EventSourceArn": source, "StartingPosition": "TRIM_HORIZON"}
@@ -249,7 +253,7 @@ NAMES = [
     ),
     properties=st.dictionaries(st.sampled_from(NAMES), ANY, max_size=6) | ANY,
 )
-def test_no_template_makes_it_fail(type_: str, properties: Any) -> None:
+def test_arbitrary_resource_properties_do_not_crash_lint(type_: str, properties: Any) -> None:
     resources = {"A": {"Type": type_, "Properties": properties}, "B": properties}
     with suppress(InputError):
         lint(inspect_template(Template({"Resources": resources})))
@@ -269,12 +273,12 @@ def test_no_template_makes_it_fail(type_: str, properties: Any) -> None:
     ],
     ids=repr,
 )
-def test_what_is_no_template_is_said_to_be_none(text: str, message: str) -> None:
+def test_text_that_is_not_a_template_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ShardlaneError, match=message):
         parse_template(text, "t.yaml")
 
 
-def test_a_file_that_is_not_there(tmp_path, capsys):
+def test_missing_template_file_exits_with_2(tmp_path, capsys):
     assert main(["lint", str(tmp_path / "none.yaml")]) == 2
     assert "none.yaml: cannot read the file" in capsys.readouterr().err
 
@@ -307,6 +311,8 @@ def test_a_sound_template_exits_with_0(tmp_path: Path, capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("arguments", [[], ["t.json", "--stream", "s"]], ids=["neither", "both"])
-def test_a_template_or_a_stream(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_lint_requires_either_a_template_or_a_stream(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["lint", *arguments]) == 2
     assert "either a template or --stream" in capsys.readouterr().err

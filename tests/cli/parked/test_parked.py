@@ -52,7 +52,7 @@ def tried(store: DynamoDBParkingStore, **tries: Tries) -> None:
         assert store.reschedule(each, tries[each.key])
 
 
-def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
+def test_keys_are_listed_oldest_first_with_attempts_and_record_counts(
     say: Say, dynamodb: DynamoDBParkingStore
 ) -> None:
     soon = Tries(2, NOW_MS - 60_000, NOW_MS + 61_000)
@@ -72,7 +72,7 @@ def test_keys_are_listed_the_oldest_first_with_tries_and_depth(
     assert (alice["next_try_ms"], bob["rests"]) == (NOW_MS + 61_000, True)
 
 
-def test_an_empty_lot_says_so(say: Say) -> None:
+def test_commands_report_an_empty_lot(say: Say) -> None:
     for command in (
         ["parked"],
         ["parked", "--key", "a"],
@@ -82,7 +82,7 @@ def test_an_empty_lot_says_so(say: Say) -> None:
         assert say(*command).startswith(f"No keys are parked for {CONSUMER}.")
 
 
-def test_a_key_that_is_not_parked_is_told_from_those_that_are(
+def test_key_that_is_not_parked_is_reported_with_the_number_of_parked_keys(
     say: Say, dynamodb: DynamoDBParkingStore
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
@@ -121,11 +121,11 @@ def test_a_key_is_found_by_the_start_of_its_hash(say: Say, dynamodb: DynamoDBPar
     [("ab", "6 to 64 hexadecimal"), ("nothex!", "6 to 64"), ("000000", "no parked key has")],
     ids=str,
 )
-def test_a_start_that_names_no_key_is_refused(start: str, said: str, say: Say) -> None:
+def test_hash_prefix_that_identifies_no_key_is_rejected(start: str, said: str, say: Say) -> None:
     assert said in say("parked", "--key-hash", start, status=2)
 
 
-def test_a_parked_key_says_why_and_how_to_try_it_now(
+def test_key_details_show_the_error_the_next_retry_and_the_redrive_command(
     say: Say, dynamodb: DynamoDBParkingStore
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
@@ -161,14 +161,14 @@ def lot(clients: Any, *arguments: str) -> tuple[str, str]:
     return found.table, found.consumer
 
 
-def test_the_lot_is_given_or_the_functions() -> None:
+def test_lot_comes_from_the_options_or_the_function_environment() -> None:
     function = OneFunction(PARKING_TABLE="t", PARKING_CONSUMER="c")
     assert lot(function, "--function", "billing") == ("t", "c")
     assert lot(function, "--function", "billing", "--consumer", "other") == ("t", "other")
     assert lot(OneFunction(), "--table", "t", "--consumer", "c") == ("t", "c")
 
 
-def test_a_lot_that_nobody_names_is_asked_for() -> None:
+def test_unspecified_lot_is_an_error_that_names_the_missing_setting() -> None:
     with pytest.raises(ShardlaneError, match="specify --function"):
         lot(OneFunction())
     with pytest.raises(ShardlaneError, match="billing does not set PARKING_TABLE"):
@@ -178,7 +178,7 @@ def test_a_lot_that_nobody_names_is_asked_for() -> None:
 @pytest.mark.parametrize(
     ("may_list", "known"), [(True, "; functions with a Kinesis mapping: billing"), (False, "")]
 )
-def test_a_function_that_is_not_there_is_told_from_those_that_read_a_stream(
+def test_unknown_function_error_lists_stream_consumers_if_permitted(
     may_list: bool, known: str
 ) -> None:
     client = boto3.client("lambda", "eu-west-1")
@@ -203,7 +203,7 @@ def lift_alice(store: DynamoDBParkingStore) -> None:
         editor.erase()
 
 
-def test_each_key_is_asked_for_until_the_function_had_time_for_it(
+def test_redrive_invokes_the_function_again_for_a_key_that_ran_out_of_time(
     say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number, key in enumerate(("alice", "bob")):
@@ -232,7 +232,7 @@ def test_each_key_is_asked_for_until_the_function_had_time_for_it(
     assert all(each["consumer"] == CONSUMER for each in asked)
 
 
-def test_a_first_record_is_left_out_once_and_with_its_reason(
+def test_skip_first_reason_is_sent_only_until_a_record_is_skipped(
     say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
@@ -255,7 +255,7 @@ def test_a_first_record_is_left_out_once_and_with_its_reason(
 
 
 @pytest.mark.parametrize("answer", [None, "done", {"batchItemFailures": []}], ids=repr)
-def test_a_function_that_does_not_know_the_event_is_named(
+def test_redrive_fails_if_the_function_reports_no_redrive(
     answer: Any, say: Say, dynamodb: DynamoDBParkingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dynamodb.park_first(parked_key(), parked(1))
@@ -264,7 +264,9 @@ def test_a_function_that_does_not_know_the_event_is_named(
     assert "billing did not report a redrive" in said
 
 
-def test_for_workers_a_key_is_made_due(say: Say, dynamodb: DynamoDBParkingStore) -> None:
+def test_redrive_without_a_function_makes_the_key_due(
+    say: Say, dynamodb: DynamoDBParkingStore
+) -> None:
     given_up = Tries(30, NOW_MS - 25 * 3_600_000, NOW_MS + 3_600_000)
     dynamodb.park_first(parked_key(), parked(1))
     tried(dynamodb, alice=given_up)

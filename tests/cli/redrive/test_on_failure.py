@@ -68,12 +68,12 @@ READ = OnFailureMessage(
 )
 
 
-def test_the_message_of_a_queue_has_no_records() -> None:
+def test_sqs_failure_message_is_parsed_without_records() -> None:
     assert messages_in(json.dumps(MESSAGE)) == [READ]
     assert READ.stream == "order-events"
 
 
-def test_the_object_of_a_bucket_has_the_batch_in_a_string() -> None:
+def test_s3_failure_object_is_parsed_with_the_records_in_its_payload() -> None:
     payload = json.dumps({"Records": [entry(1, "alice")]})
     (found,) = messages_in(json.dumps(MESSAGE | {"payload": payload}))
     assert found.entries == (entry(1, "alice"),)
@@ -86,7 +86,7 @@ WRAPPED: list[tuple[str, Callable[[str], Any]]] = [
 
 
 @pytest.mark.parametrize("wrap", [wrap for _, wrap in WRAPPED], ids=[name for name, _ in WRAPPED])
-def test_it_may_be_wrapped(wrap: Callable[[str], Any]) -> None:
+def test_failure_message_is_parsed_from_an_envelope(wrap: Callable[[str], Any]) -> None:
     assert messages_in(json.dumps(wrap(json.dumps(MESSAGE)))) == [READ]
 
 
@@ -107,7 +107,7 @@ def ranged(**fields: str) -> str:
     ],
     ids=["broken", "null", "empty", "no messages", "broken payload", "no range", "no number"],
 )
-def test_what_is_no_message_is_said_to_be_none(text: str, said: str) -> None:
+def test_text_that_is_not_a_failure_message_is_rejected(text: str, said: str) -> None:
     with pytest.raises(ShardlaneError, match=said):
         messages_in(text)
 
@@ -135,20 +135,20 @@ BATCH = (entry(1, "alice"), entry(2, "bob"), entry(3, "alice"), entry(4, "bob"))
 NUMBERS = [each["kinesis"]["sequenceNumber"] for each in BATCH]
 
 
-def test_all_handled_is_done_and_every_entry_is_labelled() -> None:
+def test_successful_resend_sends_every_record_labeled_as_unordered() -> None:
     function = Function()
     assert resend("m", BATCH, function) == (True, "4 accepted by the function (unordered)")
     assert function.numbers == NUMBERS
     assert all(each["shardlane"]["unordered"] for each in function.sent)
 
 
-def test_a_label_keeps_what_is_there() -> None:
+def test_unordered_label_preserves_existing_metadata() -> None:
     inner = entry(1, "alice") | {"shardlane": {"sub_sequence_number": 2}}
     assert labelled(inner)["shardlane"] == {"sub_sequence_number": 2, "unordered": True}
     assert inner["shardlane"] == {"sub_sequence_number": 2}
 
 
-def test_behind_a_failure_no_record_of_its_key_is_sent_and_the_message_stays() -> None:
+def test_failed_record_stops_its_key_and_leaves_the_resend_incomplete() -> None:
     function = Function(NUMBERS[0])
     done, report = resend("m", BATCH, function)
     assert function.numbers == [NUMBERS[0], NUMBERS[1], NUMBERS[3]]
@@ -159,7 +159,7 @@ def test_behind_a_failure_no_record_of_its_key_is_sent_and_the_message_stays() -
     )
 
 
-def test_records_without_a_key_are_not_held_back_by_each_other() -> None:
+def test_failed_record_without_a_key_does_not_block_other_keyless_records() -> None:
     batch = tuple(entry(n, "") for n in (1, 2))
     for each in batch:
         del each["kinesis"]["partitionKey"]
@@ -169,7 +169,7 @@ def test_records_without_a_key_are_not_held_back_by_each_other() -> None:
     )
 
 
-def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
+def test_journal_lets_the_next_run_skip_records_that_are_done(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     resend("m", BATCH, Function(NUMBERS[0]), Journal(path))
     with path.open("a", encoding="utf-8") as file:
@@ -197,7 +197,7 @@ def test_a_journal_on_disk_lets_the_next_run_go_on(tmp_path: Path) -> None:
     ids=["whole", "one expired", "all expired", "more than the batch", "more, agreed"],
 )
 @pytest.mark.parametrize("first", [100, 101], ids=["from its first", "its first has expired"])
-def test_a_range_is_sent_only_if_it_is_the_batch(
+def test_sequence_range_is_resent_only_if_it_contains_the_whole_batch(
     first: int, found: int, whole_range: bool, part: str | None
 ) -> None:
     """Where the mapping filters, what it dropped fills the gap that expired ones left."""
@@ -303,7 +303,7 @@ def test_resend_suggests_a_command_with_the_functions_name(
     assert capsys.readouterr().out.endswith(f"parked keys:\n  {command}\n")
 
 
-def test_a_message_that_is_kept_is_there_for_others_right_after(account: Account) -> None:
+def test_kept_message_is_visible_again_immediately_after_the_run(account: Account) -> None:
     account.failing = True
     account.send(*[account.message("billing", 1)] * 2)
     assert run(account) == 1
@@ -312,7 +312,7 @@ def test_a_message_that_is_kept_is_there_for_others_right_after(account: Account
     assert run(account) == 0
 
 
-def test_what_is_of_another_function_or_no_message_is_left_alone(
+def test_invalid_messages_and_those_of_other_functions_stay_in_the_queue(
     account: Account, capsys: pytest.CaptureFixture[str]
 ) -> None:
     account.send(account.message("shipping", 1), "hello", account.message("billing", 2))
@@ -358,7 +358,7 @@ def test_a_bucket_is_named_by_its_url(account: Account) -> None:
             bucket(account.s3, wrong)
 
 
-def test_a_kept_message_that_comes_back_during_the_run_does_not_end_it(account: Account) -> None:
+def test_kept_message_that_reappears_does_not_end_the_run(account: Account) -> None:
     _, letters = queue(account.sqs, account.url, 30)
     account.send("kept")
     kept = next(letters)

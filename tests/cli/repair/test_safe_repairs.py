@@ -86,7 +86,7 @@ def test_a_record_that_shared_a_failed_call_is_not_selected(writes_after_batch, 
 @pytest.mark.parametrize(
     "reason", ["BulkCallFailed: KeyError", "HandlerTimeout: in a call with up to 6 records"]
 )
-def test_a_shared_error_does_not_affect_files_or_all_records(reason, incident):
+def test_shared_error_omits_a_key_unless_all_records_or_a_file_is_given(reason, incident):
     incident.store.park_first(parked_key(), parked(1, reason=reason))
     assert "Omitted 1 key whose error" in incident.run("export", "--key", "alice", status=1)
     warning = incident.run("redrive", "--key", "alice", "--skip-first", "test", "--dry-run")

@@ -149,7 +149,7 @@ STATUSES = [
     STATUSES,
     ids=[f"{index}-{status.value}" for index, (status, _) in enumerate(STATUSES)],
 )
-def test_status(status: Status, known: Facts) -> None:
+def test_diagnosis_derives_the_status_from_the_facts(status: Status, known: Facts) -> None:
     assert diagnose(known, NOW_MS).status is status
 
 
@@ -166,7 +166,7 @@ def ages_of_a_record(minutes: int, *, measured_at_ms: int) -> Series:
 
 @pytest.mark.parametrize("measured_at_ms", [0, 1_000, 31_700, 59_999])
 @pytest.mark.parametrize("minutes", [2, 8])
-def test_an_age_that_grows_with_the_clock_stands_and_bounds_the_arrival(
+def test_iterator_age_that_grows_with_the_clock_is_a_stall_and_bounds_the_arrival(
     minutes: int, measured_at_ms: int
 ) -> None:
     found = find_standstill(ages_of_a_record(minutes, measured_at_ms=measured_at_ms), NOW_MS)
@@ -178,7 +178,7 @@ def test_an_age_that_grows_with_the_clock_stands_and_bounds_the_arrival(
 
 @pytest.mark.parametrize("minutes", [2, 3, 4])
 @pytest.mark.parametrize("into_the_minute_ms", [1_000, 20_000])
-def test_it_still_stands_when_another_minute_has_only_begun(
+def test_stall_is_detected_when_the_latest_minute_is_incomplete(
     minutes: int, into_the_minute_ms: int
 ) -> None:
     ages = ages_of_a_record(minutes, measured_at_ms=59_000)
@@ -186,7 +186,7 @@ def test_it_still_stands_when_another_minute_has_only_begun(
     assert find_standstill((*ages, newest), NOW_MS + into_the_minute_ms) is not None
 
 
-def test_measurements_at_several_times_of_the_minute_narrow_it() -> None:
+def test_samples_at_different_seconds_narrow_the_arrival_estimate() -> None:
     starts = [NOW_MS - n * MINUTE_MS for n in (5, 4, 3, 2, 1)]
     measured = zip(starts, (2_000, 58_000, 30_000, 15_000, 9_000), strict=True)
     found = find_standstill(series(*(start + at - ARRIVED_MS for start, at in measured)), NOW_MS)
@@ -216,11 +216,11 @@ def test_measurements_at_several_times_of_the_minute_narrow_it() -> None:
         "not measured any more",
     ],
 )
-def test_what_moves_does_not_stand(ages: Series) -> None:
+def test_advancing_iterator_is_not_a_stall(ages: Series) -> None:
     assert find_standstill(ages, NOW_MS) is None
 
 
-def test_it_stands_only_since_it_stopped_moving() -> None:
+def test_stall_begins_when_the_iterator_stops_advancing() -> None:
     found = find_standstill(series(*[1_000.0] * 5, *(60_000.0 * n for n in range(1, 7))), NOW_MS)
     assert found is not None
     # The last minute in which it moved is that in which the record arrived.
@@ -246,7 +246,7 @@ def test_it_stands_only_since_it_stopped_moving() -> None:
         "overdue for longer",
     ],
 )
-def test_which_record_of_the_log_still_fails(
+def test_logged_failure_is_classified_as_ongoing_or_ended(
     fields: dict[str, Any], stands: bool, suspected: bool
 ) -> None:
     log = Logged(failing=(failing(**fields),))
@@ -256,7 +256,7 @@ def test_which_record_of_the_log_still_fails(
 @pytest.mark.parametrize(
     ("age_ms", "passed"), [(5 * MINUTE_MS, True), (13 * MINUTE_MS, False)], ids=["younger", "older"]
 )
-def test_a_record_is_passed_when_a_later_batch_was_younger(age_ms: float, passed: bool) -> None:
+def test_record_no_longer_blocks_once_a_later_batch_is_younger(age_ms: float, passed: bool) -> None:
     one = held(failing(last_ms=NOW_MS - MINUTE_MS), arrival_ms=NOW_MS - 12 * MINUTE_MS)
     assert has_passed(one, series(age_ms)) is passed
     # Measured before the last failure it proves nothing.
@@ -295,7 +295,7 @@ PROSPECTS: list[tuple[str, dict[str, Any], str, str, bool, bool]] = [
     [each[1:] for each in PROSPECTS],
     ids=[each[0] for each in PROSPECTS],
 )
-def test_prospect(
+def test_forecast_of_retries_and_data_loss_follows_the_mapping_settings(
     settings: dict[str, Any], first: str, last: str, lost: bool, gives_up: bool
 ) -> None:
     known = facts(mapping=mapping(**settings), stream={"RetentionPeriodHours": 48})
@@ -307,7 +307,7 @@ def test_prospect(
     assert prospect(known, None)[1:] == (None, None)  # without the arrival no time is said
 
 
-def test_a_bisect_is_said_to_be_where_it_is() -> None:
+def test_forecast_states_where_bisecting_splits_the_batch() -> None:
     assert "in half" in prospect(facts(mapping=mapping(bisect=True)), None).next[1]
     reported = prospect(facts(mapping=mapping(bisect=True, partial=True)), None)
     assert "from the first failed record" in reported.next[0]
@@ -324,7 +324,7 @@ def told(known: Facts, *, keys: bool = False) -> str:
     return " ".join(written.replace(" \\\n", "\n").split())
 
 
-def test_the_report_of_a_blocked_mapping_says_all_that_is_asked_within_80_columns() -> None:
+def test_blocked_mapping_report_shows_record_error_forecast_and_commands() -> None:
     written = told(facts(held=(held(),), counted=BUSY), keys=True)
     for part in (
         "billing BLOCKED iterator age 900 ms (measured 1 min ago)",
@@ -348,7 +348,7 @@ def test_a_key_is_shown_as_a_hash_unless_it_is_asked_for() -> None:
     assert "key none" in told(keyless)
 
 
-def test_what_was_found_by_its_age_says_that_it_is_inferred() -> None:
+def test_block_inferred_from_iterator_age_is_reported_as_uncertain() -> None:
     by_age = facts(held=(held(None),), standstill=standing(2))
     written = told(by_age)
     assert "LOOKS BLOCKED" in written
@@ -358,13 +358,13 @@ def test_what_was_found_by_its_age_says_that_it_is_inferred() -> None:
     assert (block["certain"], block["since_ms"]) == (False, NOW_MS - 2 * MINUTE_MS)
 
 
-def test_a_standstill_at_a_record_that_was_not_found_still_says_what_comes_next() -> None:
+def test_stall_report_has_a_forecast_even_if_the_record_is_not_found() -> None:
     written = told(facts(standstill=standing(60)))
     assert "The blocking record was not found" in written
     assert "next: Lambda retries the whole batch indefinitely" in written
 
 
-def test_losses_are_noted_before_troubles() -> None:
+def test_notes_list_discarded_records_before_other_problems() -> None:
     known = facts(
         mapping=mapping(on_failure=QUEUE_ARN, event_counts=True),
         counted=counted(
@@ -387,7 +387,7 @@ def test_losses_are_noted_before_troubles() -> None:
     )
 
 
-def test_without_event_counts_what_was_given_up_follows_from_failures_and_retries() -> None:
+def test_discards_are_estimated_from_failures_and_retries_without_event_counts() -> None:
     known = facts(mapping=mapping(retries=2), counted=counted(Errors=series(3.0, 4.0)))
     assert diagnose(known, NOW_MS).notes[0] == (
         "batches discarded and lost in the last 60 min: about 2 (estimated from failed "
@@ -417,11 +417,11 @@ ADVICE = [
 
 
 @pytest.mark.parametrize(("known", "part"), ADVICE, ids=[part for _, part in ADVICE])
-def test_advice(known: Facts, part: str) -> None:
+def test_advice_matches_the_diagnosed_problem(known: Facts, part: str) -> None:
     assert any(part in " ".join(each) for each in advice(diagnose(known, NOW_MS)))
 
 
-def test_nothing_is_advised_where_nothing_is_wrong() -> None:
+def test_healthy_mapping_gets_no_advice() -> None:
     assert list(advice(diagnose(facts(counted=BUSY), NOW_MS))) == []
 
 
@@ -433,7 +433,7 @@ def test_a_bounded_mapping_is_not_told_to_bound_its_retries() -> None:
 # --- mappings ---------------------------------------------------------------------------------
 
 
-def test_a_mapping_is_read_from_the_services_answer() -> None:
+def test_mapping_is_parsed_from_the_lambda_api_response() -> None:
     answer = {
         "UUID": "u",
         "FunctionArn": "arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
@@ -474,14 +474,14 @@ def test_a_mapping_is_read_from_the_services_answer() -> None:
     assert found.consumer == "billing-efo"
 
 
-def test_what_the_service_leaves_out_is_its_default() -> None:
+def test_fields_omitted_from_the_api_response_get_their_defaults() -> None:
     bare = {"UUID": "u", "FunctionArn": "billing", "EventSourceArn": STREAM_ARN}
     found = mapping_from(bare | {"DestinationConfig": {"OnFailure": {}}})
     assert found == Mapping(uuid="u", function="billing", source_arn=STREAM_ARN)
     assert found.consumer is None
 
 
-def test_metrics_are_asked_with_the_dimensions_that_the_service_gives_them() -> None:
+def test_metric_queries_use_the_dimensions_that_aws_publishes() -> None:
     efo = mapping(source_arn=CONSUMER_ARN, event_counts=True, function="billing:live")
     asked = {query["Id"]: query["MetricStat"]["Metric"]["Dimensions"] for query in queries(efo)}
     assert asked["mIteratorAge"] == [{"Name": "FunctionName", "Value": "billing"}]

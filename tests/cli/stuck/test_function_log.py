@@ -98,13 +98,13 @@ def test_a_text_line_names_record_and_reason(lines: Lines) -> None:
     assert found.reason == "ValueError: a bad amount"
 
 
-def test_a_record_that_was_parked_holds_up_nothing(lines: Lines) -> None:
+def test_parked_record_is_not_reported_as_failing(lines: Lines) -> None:
     invoke(lines, park=True)
     assert lines.records
     assert logged(dated(lines.as_json())).failing == ()
 
 
-def test_lines_in_any_order_give_the_same(lines: Lines) -> None:
+def test_result_does_not_depend_on_the_order_of_log_lines(lines: Lines) -> None:
     invoke(lines, times=3)
     there = dated(lines.as_json())
     assert logged(reversed(there)) == logged(there)
@@ -132,7 +132,7 @@ def test_the_runtimes_errors_and_time_outs_are_counted_by_kind() -> None:
     assert "secret" not in repr(found)
 
 
-def test_a_processor_that_starts_nothing_says_why() -> None:
+def test_reason_for_an_unstarted_batch_is_read_from_the_log() -> None:
     text = "[WARNING] none of 7 records was started: table order-events-parking: throttled"
     assert logged([Line(5, text)]).not_started == "table order-events-parking: throttled"
 
@@ -151,7 +151,7 @@ def test_a_processor_that_starts_nothing_says_why() -> None:
     ],
     ids=repr,
 )
-def test_any_other_line_says_nothing(text: str) -> None:
+def test_unrelated_log_lines_yield_no_failing_record(text: str) -> None:
     assert logged([Line(1, text)]).failing == ()
 
 

@@ -137,7 +137,7 @@ def empty_log(account: Account) -> None:
         account.add("logs", "filter_log_events", {"events": []})
 
 
-def test_any_function_that_stands_still_is_found_by_its_iterator_age() -> None:
+def test_blocked_function_is_detected_from_its_iterator_age() -> None:
     account = Account()
     mapped(account, MAPPING)
     starts = [NOW_MS - n * MINUTE_MS for n in range(8, 0, -1)]
@@ -174,7 +174,7 @@ def test_any_function_that_stands_still_is_found_by_its_iterator_age() -> None:
     assert prospect(found, held.record.arrival_ms).lost_ms == ARRIVED_MS + 24 * 60 * MINUTE_MS
 
 
-def test_a_record_that_the_log_names_twice_blocks_before_an_age_shows_it() -> None:
+def test_record_logged_as_failed_twice_is_blocking_before_iterator_age_shows_it() -> None:
     account, minute_ms = Account(), NOW_MS - MINUTE_MS
     mapped(account, MAPPING | {"DestinationConfig": {}})
     measured(account, IteratorAge=[(minute_ms, 900.0)], Invocations=[(minute_ms, 2.0)])
@@ -191,7 +191,7 @@ def test_a_record_that_the_log_names_twice_blocks_before_an_age_shows_it() -> No
     assert diagnose(found, NOW_MS).status is Status.BLOCKED
 
 
-def test_a_permission_that_is_missing_takes_away_one_kind_of_fact_and_is_named() -> None:
+def test_each_source_with_a_missing_permission_is_listed_as_unread() -> None:
     account = Account()
     mapped(account, MAPPING)
     account.deny("cloudwatch", "get_metric_data")
@@ -210,14 +210,14 @@ def test_a_permission_that_is_missing_takes_away_one_kind_of_fact_and_is_named()
     assert diagnose(found, NOW_MS).status is Status.UNKNOWN
 
 
-def test_without_the_mappings_there_is_nothing_to_say() -> None:
+def test_denied_listing_of_mappings_is_an_error() -> None:
     account = Account()
     account.deny("lambda", "list_event_source_mappings")
     with pytest.raises(ShardlaneError, match="ListEventSourceMappings: AccessDenied"):
         facts(account, stream=None)
 
 
-def test_without_a_stream_every_mapping_on_kinesis_is_looked_at() -> None:
+def test_mappings_of_other_sources_are_ignored_when_no_stream_is_given() -> None:
     account = Account()
     others = [
         {"UUID": UUID, "FunctionArn": "f", "EventSourceArn": QUEUE_ARN},

@@ -62,7 +62,7 @@ def test_an_initialization_loop_is_reported_without_metrics_or_a_record():
     ],
     ids=["once", "ended", "first initialization", "first initialization in JSON", "crash"],
 )
-def test_other_initializations_are_no_loop(line, ages_s):
+def test_other_initializations_are_not_reported_as_a_loop(line, ages_s):
     assert diagnose(facts(logged=log(line, *ages_s)), NOW_MS).status is Status.IDLE
 
 

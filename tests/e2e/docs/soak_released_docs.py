@@ -29,7 +29,7 @@ PAGES = {
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_shell_blocks(page):
+def test_shell_blocks_of_each_page_run_or_parse(page):
     shutil.rmtree(ROOT / "out/docs", ignore_errors=True)
     for block in PAGES[page]:
         if block.tag in ("aws", "manual"):

@@ -18,7 +18,7 @@ LINK = re.compile(r"\]\((?!https?:|#|mailto:)(?P<target>[^)#\s]+)")
 
 
 @pytest.mark.parametrize("block", SHELL, ids=lambda block: block.name)
-def test_every_shell_block_says_how_it_may_be_run(block: Block) -> None:
+def test_every_shell_block_has_a_known_tag(block: Block) -> None:
     assert block.tag in TAGS, f"{block.name}: tag it {' or '.join(TAGS)}"
 
 
@@ -88,6 +88,6 @@ def test_titles_and_sidebar_labels_are_distinct():
 
 
 @pytest.mark.parametrize("page", pages(ROOT), ids=lambda page: page.name)
-def test_links_to_files_lead_somewhere(page: Path) -> None:
+def test_linked_files_exist(page: Path) -> None:
     for match in LINK.finditer(page.read_text(encoding="utf-8")):
         assert (page.parent / match["target"]).exists(), f"{page.name} → {match['target']}"

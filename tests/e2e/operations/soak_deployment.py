@@ -22,7 +22,7 @@ def bill(record):
 """
 
 
-def test_one_redrive_recovers_them_although_a_dead_process_holds_one(tmp_path, monkeypatch):
+def test_one_redrive_recovers_hung_and_crashed_keys_despite_a_stale_hold(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("cdk.json").write_text('{"app": "python3 app.py"}')
     Path("app.py").write_text(APP)

@@ -44,7 +44,7 @@ def handler(event, context):
 """
 
 
-def test_it_is_parked_and_its_key_stays_in_order(tmp_path, monkeypatch):
+def test_record_that_kills_the_process_is_parked_and_its_key_stays_in_order(tmp_path, monkeypatch):
     ledger, corrected = tmp_path / "ledger", tmp_path / "corrected"
     ledger.touch()
     corrected.write_text("bob-1-corrected")

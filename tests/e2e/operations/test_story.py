@@ -53,7 +53,7 @@ def status_of(stage: Stage, function: str) -> list[Any]:
     return [each for each in json.loads(written) if each["function"] == function]
 
 
-def test_stuck_names_the_record_that_blocks_and_what_its_settings_will_do(
+def test_stuck_names_the_blocking_record_and_predicts_its_retries_and_expiry(
     stage: Stage, poison: str
 ) -> None:
     (found,) = status_of(stage, "stop")
@@ -71,14 +71,14 @@ def test_stuck_names_the_record_that_blocks_and_what_its_settings_will_do(
     assert not found["not_read"]
 
 
-def test_stuck_leaves_the_one_that_parks_alone(stage: Stage, poison: str) -> None:
+def test_stuck_does_not_report_a_parking_function_as_blocked(stage: Stage, poison: str) -> None:
     (found,) = status_of(stage, "park")
     assert (found["stuck"], found["blocks"]) == (False, [])
     assert "parked keys: 1" in found["notes"]
     assert "List the parked keys: shardlane parked --function park" in found["advice"]
 
 
-def test_stuck_tells_what_a_function_with_any_code_gave_up(stage: Stage, poison: str) -> None:
+def test_stuck_reports_the_discarded_batches_of_a_plain_function(stage: Stage, poison: str) -> None:
     queued, stored = status_of(stage, "plain")
     notes = [*queued["notes"], *stored["notes"]]
     assert any("ValueError" in each for each in notes)
@@ -106,13 +106,13 @@ def test_peek_shows_the_payload_only_if_it_is_asked_for(stage: Stage, poison: st
     assert "key      bob" in full
 
 
-def test_peek_says_so_if_the_record_is_not_there(stage: Stage, poison: str) -> None:
+def test_peek_reports_a_record_that_is_not_in_the_stream(stage: Stage, poison: str) -> None:
     beside = str(int(poison) + 1)
     written = stage.shardlane("peek", "--stream", STREAM, "--sequence", beside, status=1)
     assert "1 of 1 records are not in the stream" in written
 
 
-def test_peek_reads_what_an_on_failure_message_means(
+def test_peek_reads_the_records_of_an_on_failure_message(
     stage: Stage, poison: str, tmp_path: Any
 ) -> None:
     (found, *_) = kept_objects(stage)
@@ -146,7 +146,7 @@ def test_parked_lists_keys_with_age_attempts_depth_and_reason(stage: Stage, pois
     assert (head["attempts"], second["attempts"], third["attempts"]) == (3, 0, 0)
 
 
-def test_an_endpoint_that_is_given_goes_before_those_of_the_environment(
+def test_endpoint_url_option_overrides_the_environment(
     stage: Stage, poison: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL_DYNAMODB", "http://127.0.0.1:9")
@@ -157,7 +157,7 @@ def test_an_endpoint_that_is_given_goes_before_those_of_the_environment(
     assert suggestions.count(f"--endpoint-url {endpoint}") == 3
 
 
-def test_a_parked_key_says_how_to_set_it_going(stage: Stage, poison: str) -> None:
+def test_parked_key_details_include_the_redrive_command(stage: Stage, poison: str) -> None:
     written = stage.shardlane("parked", "--function", "park", "--key", "bob")
     assert BOB in written
     assert "in handle" in written
@@ -165,7 +165,7 @@ def test_a_parked_key_says_how_to_set_it_going(stage: Stage, poison: str) -> Non
     assert "Key 'alice' is not parked" in stage.shardlane("parked", *LOT, "--key", "alice")
 
 
-def test_lint_looks_at_the_mappings_of_the_stream_and_its_consumers(
+def test_lint_checks_the_mappings_of_the_stream_and_its_consumers(
     stage: Stage, poison: str
 ) -> None:
     written = json.loads(stage.shardlane_either("lint", "--stream", STREAM, "--json"))
@@ -177,7 +177,7 @@ def test_lint_looks_at_the_mappings_of_the_stream_and_its_consumers(
     }
 
 
-def test_nothing_is_written_without_an_answer(stage: Stage, poison: str) -> None:
+def test_redrive_changes_nothing_without_confirmation(stage: Stage, poison: str) -> None:
     for command in (
         ("redrive", "--function", "park", "--all"),
         ("redrive", "--from-sqs", "failed"),
@@ -189,7 +189,7 @@ def test_nothing_is_written_without_an_answer(stage: Stage, poison: str) -> None
     assert kept_objects(stage)
 
 
-def test_a_record_that_will_never_pass_is_skipped_with_a_reason(stage: Stage, poison: str) -> None:
+def test_bad_record_is_skipped_with_a_reason(stage: Stage, poison: str) -> None:
     stage.put("eve", poison=True)
     stage.put("eve", n=1)
     eventually(lambda: len(stage.shardlane_json("parked", *LOT, "--key", "eve")) == 2)
@@ -199,7 +199,7 @@ def test_a_record_that_will_never_pass_is_skipped_with_a_reason(stage: Stage, po
     assert stage.shardlane_json("parked", *LOT, "--key", "eve") == []
 
 
-def test_the_record_is_redriven_when_the_handler_is_mended(stage: Stage, poison: str) -> None:
+def test_redrive_succeeds_after_the_handler_is_fixed(stage: Stage, poison: str) -> None:
     """Last in this module: it mends the handlers."""
     redrive = ("redrive", "--function", "park", "--key-hash", key_hash("bob")[:8], "--yes")
     said = " ".join(stage.shardlane(*redrive, status=1).split())

@@ -70,7 +70,7 @@ def names_in(wheel: Path) -> list[str]:
         return archive.namelist()
 
 
-def test_the_wheels_hold_their_packages_and_nothing_of_the_repository_beside(
+def test_wheels_contain_only_their_own_packages(
     wheels: dict[str, Path],
 ) -> None:
     for name, wheel in wheels.items():
@@ -129,7 +129,7 @@ def test_the_runtime_wheel_processes_a_batch_with_powertools_alone(
     assert answer == '{"batchItemFailures": [{"itemIdentifier": "2"}]}'
 
 
-def test_the_lab_wheel_brings_the_fixture_the_data_and_the_commands(
+def test_lab_wheel_includes_the_fixture_the_data_and_the_commands(
     wheels: dict[str, Path], tmp_path: Path
 ) -> None:
     python = made_environment(tmp_path, *wheels.values(), "pytest")

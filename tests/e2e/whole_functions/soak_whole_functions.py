@@ -67,6 +67,6 @@ def incidents(request, tmp_path_factory):
 
 
 @pytest.mark.parametrize("case", CASES, ids=str)
-def test_incident(case, incidents):
+def test_function_passes_the_effect_and_progress_checks_under_each_fault(case, incidents):
     check(case, incidents)
     check_progress(case, incidents)

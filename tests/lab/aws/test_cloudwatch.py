@@ -56,7 +56,7 @@ def test_every_set_of_dimensions_is_a_metric_of_its_own() -> None:
         json.dumps({key: value for key, value in DOCUMENT.items() if key == "_aws"}),
     ],
 )
-def test_anything_else_is_no_metric(line: str) -> None:
+def test_other_log_lines_yield_no_metrics(line: str) -> None:
     assert embedded_data(line) == []
 
 
@@ -83,7 +83,7 @@ def test_metrics_are_published_as_a_statistic_of_each_minute() -> None:
     assert (second["Timestamp"], second["StatisticValues"]["Sum"]) == (60, 8.0)
 
 
-def test_a_queue_is_as_old_as_the_time_since_it_was_last_empty() -> None:
+def test_queue_age_metric_is_the_time_since_the_queue_became_nonempty() -> None:
     metrics = QueueMetrics(lambda _: None)
     told = [
         tuple(each.value for each in metrics.data("given-up", depth, at_ms))

@@ -14,7 +14,7 @@ def answering(value: int) -> str:
     return f"def handler(event, context):\n    return {value}\n"
 
 
-def test_an_edit_is_noticed_and_what_python_compiles_is_none(tmp_path: Path) -> None:
+def test_fingerprint_changes_with_source_files_but_not_with_bytecode(tmp_path: Path) -> None:
     file = tmp_path / "app.py"
     file.write_text("a = 1", encoding="utf-8")
     seen = [fingerprint(tmp_path)]
@@ -43,7 +43,7 @@ def test_the_invocation_after_an_edit_runs_the_new_code(sandboxed: SandboxedHand
     assert sum(line.startswith("INIT_START") for line in sandboxed.lines) == 2
 
 
-def test_without_watching_the_code_stays(sandboxed: SandboxedHandler) -> None:
+def test_edits_are_not_reloaded_without_watch(sandboxed: SandboxedHandler) -> None:
     sandboxed.write(answering(1))
 
     async def edit(function: LocalFunction) -> list[object]:
@@ -54,7 +54,7 @@ def test_without_watching_the_code_stays(sandboxed: SandboxedHandler) -> None:
     assert sandboxed.use(edit) == [1, 1]
 
 
-def test_an_invocation_under_way_ends_on_its_code_and_its_sandbox_with_it(
+def test_running_invocation_finishes_on_the_old_code_and_later_ones_use_the_new(
     sandboxed: SandboxedHandler,
 ) -> None:
     sandboxed.options["watch"] = True

@@ -75,7 +75,9 @@ def kept(pattern: Any, data: Any = ORDER, key: str = "key") -> bool:
         ({"$or": [{"name": ["Bob"]}, {"paid": [False]}]}, False),
     ],
 )
-def test_a_rule_on_the_data(rules: dict[str, Any], expected: bool) -> None:
+def test_filter_rules_are_matched_against_record_data(
+    rules: dict[str, Any], expected: bool
+) -> None:
     assert kept({"data": rules}) is expected
 
 
@@ -91,7 +93,9 @@ def test_a_rule_on_the_data(rules: dict[str, Any], expected: bool) -> None:
         ({}, True),
     ],
 )
-def test_a_rule_on_the_record(pattern: dict[str, Any], expected: bool) -> None:
+def test_filter_rules_are_matched_against_record_metadata(
+    pattern: dict[str, Any], expected: bool
+) -> None:
     assert kept(pattern) is expected
 
 
@@ -125,7 +129,7 @@ def test_without_filters_everything_is_kept() -> None:
         ('{"data": {"$or": [{"a": "b"}]}}', "a must be a list of rules"),
     ],
 )
-def test_a_pattern_that_the_service_refuses_says_why(pattern: str, said: str) -> None:
+def test_invalid_pattern_is_rejected_with_the_reason(pattern: str, said: str) -> None:
     with pytest.raises(FilterError) as caught:
         Filters((pattern,))
     assert said in str(caught.value)

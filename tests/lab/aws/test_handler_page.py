@@ -12,7 +12,7 @@ from shardlane_lab.aws.trial import MappingTrial, TrialSettings
 PAGE = (Path(__file__).parents[3] / "docs/reference/fixtures.md").read_text(encoding="utf-8")
 
 
-def test_every_undocumented_switch_is_there_with_its_default() -> None:
+def test_page_lists_every_undocumented_switch_with_its_default() -> None:
     shown = dict(re.findall(r"^\| `(\w+)` \| (.+?) \|", PAGE, re.M))
     defaults = {each.name: getattr(Undocumented(), each.name) for each in fields(Undocumented)}
     assert {name: shown[name].strip("`") for name in defaults} == {

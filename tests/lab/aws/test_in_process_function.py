@@ -21,7 +21,7 @@ def invoke(handler: Handler, event: dict[str, Any] | None = None, **options: Any
     return run_virtual(main())
 
 
-def test_events_and_answers_go_through_json() -> None:
+def test_events_and_responses_are_serialized_as_json() -> None:
     sent: dict[str, Any] = {"list": [1]}
 
     def handler(event: dict[str, Any], _context: Any) -> Any:
@@ -33,7 +33,7 @@ def test_events_and_answers_go_through_json() -> None:
     assert result.payload == {"tuple": [1, 2], "3": None}
 
 
-def test_a_handler_that_exits_is_a_failure_and_not_the_end_of_the_test() -> None:
+def test_system_exit_in_a_handler_becomes_a_runtime_exit_error() -> None:
     def handler(_event: Any, _context: Any) -> None:
         raise SystemExit(1)
 
@@ -54,7 +54,7 @@ def test_an_async_handler_takes_the_time_that_it_sleeps() -> None:
 
 
 @pytest.mark.parametrize("duration_s", [5.0, lambda event: event["s"]], ids=["fixed", "by event"])
-def test_a_duration_over_the_time_out_is_a_time_out_with_its_effects_done(
+def test_invocation_over_the_timeout_fails_but_keeps_its_side_effects(
     duration_s: Any,
 ) -> None:
     effects: list[str] = []

@@ -71,7 +71,7 @@ def test_a_value_is_resolved(value: Any, expected: Any) -> None:
         ({"Fn::Transform": {}}, "Fn::Transform is not supported"),
     ],
 )
-def test_what_has_no_value_here_says_so(value: Any, said: str) -> None:
+def test_unresolvable_value_raises_a_template_error(value: Any, said: str) -> None:
     stack = Stack("S", TEMPLATE, {})
     with pytest.raises(TemplateError) as caught:
         Resolver([stack]).resolve(stack, value)

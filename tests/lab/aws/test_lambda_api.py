@@ -156,7 +156,7 @@ def test_a_function_is_described_and_invoked(client: Any) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_it_cannot_answer_is_the_services_error(
+def test_invalid_or_unsupported_request_gets_the_lambda_error_code(
     operation: str, arguments: dict[str, Any], code: str, client: Any
 ) -> None:
     assert refusal(getattr(client, operation), **arguments)[1] == code
@@ -249,7 +249,7 @@ C_DEFAULTS = {
         ),
     ],
 )
-def test_k04_k05_k22_bad_creates(
+def test_k04_k05_k22_invalid_create_requests_get_the_recorded_errors(
     case: str, changed: dict[str, Any], code: str, said: str, client: Any
 ) -> None:
     sent = {name: value for name, value in (CREATE | changed).items() if value is not None}

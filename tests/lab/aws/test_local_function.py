@@ -40,9 +40,7 @@ def invoke(request: pytest.FixtureRequest, sandboxed: SandboxedHandler) -> Invok
     return sandboxed.invoke_here if request.param == "in process" else sandboxed.invoke
 
 
-def test_the_handlers_answer_comes_back_as_json(
-    invoke: Invoke, sandboxed: SandboxedHandler
-) -> None:
+def test_handler_response_is_returned_as_json(invoke: Invoke, sandboxed: SandboxedHandler) -> None:
     sandboxed.write("def handler(event, context):\n    return {'got': event['n'] + 1}\n")
     (result,) = invoke({"n": 41})
     assert (result.payload, result.error, result.function_error) == ({"got": 42}, None, None)
@@ -99,7 +97,7 @@ def handler(event, context):
 """
 
 
-def test_invocations_at_once_have_a_sandbox_each(
+def test_concurrent_invocations_use_separate_sandboxes(
     sandboxed: SandboxedHandler, tmp_path: Path
 ) -> None:
     """Each waits for the other to have begun."""
@@ -116,7 +114,7 @@ def test_invocations_at_once_have_a_sandbox_each(
     assert first.payload != second.payload
 
 
-def test_more_at_once_than_reserved_are_throttled(
+def test_invocations_over_the_reserved_concurrency_are_throttled(
     sandboxed: SandboxedHandler, tmp_path: Path
 ) -> None:
     sandboxed.write(MEETING)
@@ -138,7 +136,7 @@ def test_more_at_once_than_reserved_are_throttled(
     assert throttles == [1, 0]
 
 
-def test_a_time_out_kills_the_sandbox_and_says_so(sandboxed: SandboxedHandler) -> None:
+def test_timeout_kills_the_sandbox_and_returns_a_timeout_error(sandboxed: SandboxedHandler) -> None:
     sandboxed.write(
         "import os, time\n"
         "def handler(event, context):\n"
@@ -167,7 +165,7 @@ def test_a_time_out_kills_the_sandbox_and_says_so(sandboxed: SandboxedHandler) -
         ("os._exit(0)", "Runtime exited without providing a reason"),
     ],
 )
-def test_a_process_that_ends_is_an_exit_error_and_the_next_event_has_a_new_one(
+def test_process_exit_is_an_exit_error_and_the_next_invocation_succeeds(
     sandboxed: SandboxedHandler, death: str, reason: str
 ) -> None:
     sandboxed.write(f"import os\ndef handler(event, context):\n    if event:\n        {death}\n")
@@ -180,7 +178,9 @@ def test_a_process_that_ends_is_an_exit_error_and_the_next_event_has_a_new_one(
     assert not after.failed
 
 
-def test_an_exception_has_the_services_shape(invoke: Invoke, sandboxed: SandboxedHandler) -> None:
+def test_exception_is_returned_in_lambdas_error_format(
+    invoke: Invoke, sandboxed: SandboxedHandler
+) -> None:
     sandboxed.write("def handler(event, context):\n    raise KeyError('order')\n")
     (result,) = invoke({})
     assert result.payload is None
@@ -221,7 +221,7 @@ def test_a_handler_that_cannot_be_loaded_fails_every_invocation(
         assert result.function_error == "Unhandled"
 
 
-def test_start_leaves_a_handler_that_cannot_be_loaded_to_the_invocation(
+def test_handler_import_error_fails_the_invocation_instead_of_start(
     sandboxed: SandboxedHandler,
 ) -> None:
     sandboxed.write("import nothing_like_this\n")
@@ -234,7 +234,7 @@ def test_start_leaves_a_handler_that_cannot_be_loaded_to_the_invocation(
 
 
 @pytest.mark.parametrize("invoke", ["sandbox", "without the native module"], indirect=True)
-def test_an_answer_over_6_mb_is_refused_and_the_next_one_works(
+def test_response_over_6_mb_fails_and_the_next_invocation_succeeds(
     invoke: Invoke, sandboxed: SandboxedHandler
 ) -> None:
     sandboxed.write("def handler(event, context):\n    return 'x' * event['n']\n")
@@ -255,7 +255,7 @@ def test_an_event_over_6_mb_never_reaches_the_handler(sandboxed: SandboxedHandle
     assert sandboxed.lines == []
 
 
-def test_an_answer_that_json_cannot_hold_is_an_error(
+def test_unserializable_response_is_a_marshal_error(
     invoke: Invoke, sandboxed: SandboxedHandler
 ) -> None:
     sandboxed.write("def handler(event, context):\n    return object()\n")
@@ -264,7 +264,7 @@ def test_an_answer_that_json_cannot_hold_is_an_error(
     assert result.error["errorType"] == "Runtime.MarshalError"
 
 
-def test_what_the_handler_writes_belongs_to_its_invocation(sandboxed: SandboxedHandler) -> None:
+def test_handler_output_is_logged_with_its_invocation(sandboxed: SandboxedHandler) -> None:
     sandboxed.write(
         "import sys\n"
         "print('at import')\n"
@@ -365,7 +365,7 @@ def test_no_sandbox_outlives_a_killed_lab_even_in_an_endless_handler(
     wait_gone(pid)
 
 
-def test_stop_ends_an_invocation_under_way(sandboxed: SandboxedHandler, tmp_path: Path) -> None:
+def test_stop_ends_a_running_invocation(sandboxed: SandboxedHandler, tmp_path: Path) -> None:
     sandboxed.write(MEETING)
 
     async def work(function: LocalFunction) -> InvokeResult:
@@ -380,7 +380,7 @@ def test_stop_ends_an_invocation_under_way(sandboxed: SandboxedHandler, tmp_path
     assert result.error["errorType"] == "Runtime.ExitError"
 
 
-def test_an_interrupted_invocation_leaves_no_sandbox_to_the_next(
+def test_sandbox_of_a_canceled_invocation_is_not_reused(
     sandboxed: SandboxedHandler, tmp_path: Path
 ) -> None:
     """Its handler may still run, and would answer the next event."""

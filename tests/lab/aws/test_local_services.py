@@ -50,7 +50,7 @@ def together(services: LocalAws, work: Callable[[int, Any], Any]) -> list[Any]:
         return list(pool.map(run, range(CLIENTS)))
 
 
-def test_a_compare_and_swap_has_one_winner_a_round(local_aws: LocalAws) -> None:
+def test_concurrent_compare_and_swap_has_one_winner_per_round(local_aws: LocalAws) -> None:
     name, dynamodb = table(local_aws)
     dynamodb.put_item(TableName=name, Item={"pk": {"S": "lease"}, "version": {"N": "0"}})
     rounds = 15
@@ -116,7 +116,7 @@ def test_no_acknowledged_write_is_lost_to_another_clients_cancelled_transaction(
     assert len(acknowledged) == 48
 
 
-def test_a_service_that_is_not_here_is_refused_by_name(local_aws: LocalAws) -> None:
+def test_unsupported_service_is_rejected_by_name(local_aws: LocalAws) -> None:
     """moto has a Kinesis of its own, without limits: nobody shall end up there unawares."""
     with pytest.raises(
         ClientError, match="'kinesis' is not available locally; use one of CloudWatch,"
@@ -124,7 +124,7 @@ def test_a_service_that_is_not_here_is_refused_by_name(local_aws: LocalAws) -> N
         local_aws.client("kinesis").list_streams()
 
 
-def test_a_client_looks_at_nothing_of_the_users(
+def test_local_client_ignores_the_users_aws_and_proxy_settings(
     local_aws: LocalAws, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_PROFILE", "does-not-exist")
@@ -143,7 +143,7 @@ def test_every_service_has_its_endpoint_variable(local_aws: LocalAws) -> None:
     assert "AWS_ENDPOINT_URL_KINESIS" not in variables
 
 
-def test_a_port_that_is_taken_is_an_error_that_says_so() -> None:
+def test_start_fails_if_the_port_is_in_use() -> None:
     async def main(port: int) -> None:
         services = LocalAws()
         with pytest.raises(ProcessError, match="did not start"):

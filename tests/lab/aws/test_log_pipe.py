@@ -25,7 +25,7 @@ def lines(*written: bytes) -> list[str]:
     return found
 
 
-def test_lines_come_whole_however_the_bytes_are_cut() -> None:
+def test_lines_are_reassembled_from_arbitrary_chunks() -> None:
     data = "eins\nzwei – ä\n\ndrei".encode()
     for cut in range(len(data)):
         assert lines(data[:cut], data[cut:]) == ["eins", "zwei – ä", "", "drei"]
@@ -40,5 +40,7 @@ def test_lines_come_whole_however_the_bytes_are_cut() -> None:
     ],
     ids=["a traceback is one event", "bytes that are no text", "longer than a log event"],
 )
-def test_what_is_no_plain_line(written: bytes, expected: list[str]) -> None:
+def test_carriage_returns_invalid_bytes_and_long_lines_are_normalized(
+    written: bytes, expected: list[str]
+) -> None:
     assert lines(written) == expected

@@ -82,7 +82,9 @@ def test_a_maximum_age_between_them_is_refused(age_s: int) -> None:
         ),
     ],
 )
-def test_what_is_refused_says_what_is_allowed(properties: dict[str, Any], said: str) -> None:
+def test_invalid_mapping_property_is_rejected_with_the_allowed_values(
+    properties: dict[str, Any], said: str
+) -> None:
     with pytest.raises(MappingError) as caught:
         mapping_config(properties)
     assert said in str(caught.value)

@@ -98,7 +98,7 @@ def test_a_stack_whose_condition_does_not_hold_has_no_resources(read):
     assert read(resources, nested, Conditions={"No": {"Fn::Equals": [1, "2"]}}).streams == ()
 
 
-def test_what_a_nested_stack_cannot_run_is_listed_without_an_error(read):
+def test_unsupported_resources_of_a_nested_stack_are_listed_as_skipped(read):
     resources = {
         "Queue": mapping("arn:aws:sqs:eu-west-1:1:q", "handle-orders"),
         "Size": mapping(STREAM_ARN, "handle-orders", BatchSize="many"),

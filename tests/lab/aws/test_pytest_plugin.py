@@ -51,7 +51,7 @@ def test_it_can_fail(kinesis_mapping):
 """
 
 
-def test_it_works_in_a_project_outside_this_one(tmp_path: Path) -> None:
+def test_plugin_works_in_an_external_project(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP, encoding="utf-8")
     (tmp_path / "test_app.py").write_text(TESTS, encoding="utf-8")
     installed = any(each.value == PLUGIN for each in entry_points(group="pytest11"))
@@ -85,7 +85,7 @@ def test_loading_the_plugin_loads_nothing_heavy() -> None:
     assert "shardlane_lab." not in loaded
 
 
-def test_an_unknown_option_lists_what_there_is(kinesis_mapping: MappingTrials) -> None:
+def test_unknown_option_error_lists_the_valid_options(kinesis_mapping: MappingTrials) -> None:
     with pytest.raises(TypeError, match=r"batchsize; mapping options: batch_size, .*") as it:
         kinesis_mapping(lambda _event, _context: None, batchsize=3)
     assert "trial options: concurrency, " in str(it.value)
@@ -117,7 +117,7 @@ def test_two_trials_in_one_test_do_not_touch_one_another(kinesis_mapping: Mappin
     assert (one.handled(), two.handled()) == (["a"], ["b"])
 
 
-def test_what_does_not_settle_in_time_says_why(kinesis_mapping: MappingTrials) -> None:
+def test_settle_timeout_names_the_shard_and_the_last_error(kinesis_mapping: MappingTrials) -> None:
     def handler(_event: object, _context: object) -> None:
         raise RuntimeError("always")
 

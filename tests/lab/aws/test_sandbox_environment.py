@@ -20,7 +20,7 @@ def environ(sandboxed: SandboxedHandler) -> dict[str, Any]:
     return values
 
 
-def test_the_users_credentials_and_settings_stay_outside(
+def test_sandbox_does_not_inherit_the_users_credentials_or_settings(
     sandboxed: SandboxedHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in (
@@ -43,7 +43,7 @@ def test_the_users_credentials_and_settings_stay_outside(
     assert seen["AWS_EC2_METADATA_DISABLED"] == "true"
 
 
-def test_the_reserved_variables_are_the_services(sandboxed: SandboxedHandler) -> None:
+def test_reserved_variables_have_lambdas_values(sandboxed: SandboxedHandler) -> None:
     sandboxed.options |= {
         "environment": {"STAGE": "lab", "AWS_REGION": "eu-west-1", "AWS_ACCESS_KEY_ID": "mine"},
         "memory_mb": 512,
@@ -71,7 +71,7 @@ def test_a_service_without_a_local_endpoint_gets_a_closed_port_and_not_aws(
     assert seen["AWS_ENDPOINT_URL_SQS"] == "http://127.0.0.1:4566"
 
 
-def test_the_functions_own_endpoint_does_not_win_over_a_local_one(
+def test_local_endpoint_overrides_the_functions_endpoint_variable(
     sandboxed: SandboxedHandler,
 ) -> None:
     sandboxed.options["environment"] = {"AWS_ENDPOINT_URL": "https://kinesis.amazonaws.com"}
@@ -79,7 +79,7 @@ def test_the_functions_own_endpoint_does_not_win_over_a_local_one(
     assert environ(sandboxed)["AWS_ENDPOINT_URL"] == "http://127.0.0.1:4567"
 
 
-def test_a_later_layer_lies_over_an_earlier_one_and_the_code_over_both(
+def test_later_layer_overrides_an_earlier_one_and_function_code_overrides_both(
     sandboxed: SandboxedHandler, tmp_path: Path
 ) -> None:
     layers = []

@@ -34,7 +34,7 @@ def app(tmp_path: Path) -> SynthesizedApp:
     return SynthesizedApp(tmp_path)
 
 
-def test_streams_and_consumers(app: SynthesizedApp) -> None:
+def test_streams_and_consumers_are_read_from_the_template(app: SynthesizedApp) -> None:
     app.stack(
         "S",
         {
@@ -55,7 +55,9 @@ def test_streams_and_consumers(app: SynthesizedApp) -> None:
     assert template.consumers == (ConsumerSpec(name="reader", stream="orders"),)
 
 
-def test_a_function_with_its_layers_in_the_templates_order(app: SynthesizedApp) -> None:
+def test_function_is_read_with_its_settings_and_its_layers_in_template_order(
+    app: SynthesizedApp,
+) -> None:
     layers = {
         name: {"Type": "AWS::Lambda::LayerVersion", "Properties": {"Content": {"S3Key": key}}}
         for name, key in (("L1", "one.zip"), ("L2", "two.zip"))
@@ -91,7 +93,7 @@ def test_a_function_with_its_layers_in_the_templates_order(app: SynthesizedApp) 
     assert found.identity_arn == "arn:aws:iam::000000000000:role/S-Role"
 
 
-def test_the_services_defaults_of_a_function(app: SynthesizedApp) -> None:
+def test_omitted_function_properties_get_the_lambda_defaults(app: SynthesizedApp) -> None:
     app.stack("S", {"F": function(None)}, assets=("code",))
     (found,) = read_assembly(app.folder).functions
     assert found.name == "S-F"
@@ -99,7 +101,7 @@ def test_the_services_defaults_of_a_function(app: SynthesizedApp) -> None:
     assert found.log_group_name == "/aws/lambda/S-F"
 
 
-def test_every_parameter_of_a_mapping_lands_in_its_own_place(app: SynthesizedApp) -> None:
+def test_every_mapping_property_is_read_into_the_matching_field(app: SynthesizedApp) -> None:
     """All numbers differ, so that two that are swapped show."""
     described = mapping(
         attribute("C", "ConsumerARN"),
@@ -154,7 +156,7 @@ def test_every_parameter_of_a_mapping_lands_in_its_own_place(app: SynthesizedApp
     assert str(uuid.UUID(found.uuid)) == found.uuid
 
 
-def test_a_mapping_on_the_stream_with_the_services_defaults(app: SynthesizedApp) -> None:
+def test_omitted_mapping_properties_get_the_lambda_defaults(app: SynthesizedApp) -> None:
     app.stack(
         "S",
         {"A": stream(), "F": function(), "M": mapping(attribute("A"), attribute("F"))},
@@ -188,7 +190,7 @@ def test_stacks_refer_to_one_another_by_exports(app: SynthesizedApp) -> None:
     assert template.function("handle-orders").environment == {"S": "orders"}
 
 
-def test_a_stream_that_is_only_named_by_its_arn_is_there_too(app: SynthesizedApp) -> None:
+def test_stream_referenced_only_by_arn_is_included(app: SynthesizedApp) -> None:
     app.stack(
         "S",
         {"F": function(), "M": mapping(f"{STREAM_ARN}/consumer/reader:171", ref("F"))},
@@ -199,7 +201,7 @@ def test_a_stream_that_is_only_named_by_its_arn_is_there_too(app: SynthesizedApp
     assert template.mappings[0].consumer == "reader"
 
 
-def test_what_other_services_need(app: SynthesizedApp) -> None:
+def test_tables_and_buckets_are_read_with_their_properties(app: SynthesizedApp) -> None:
     table: Json = {
         "Type": "AWS::DynamoDB::Table",
         "Properties": {"KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}]},
@@ -228,7 +230,7 @@ def test_functions_that_cannot_run_here_are_left_out(app: SynthesizedApp) -> Non
     assert [each.name for each in read_assembly(app.folder).functions] == ["handle-orders"]
 
 
-def test_a_resource_whose_condition_does_not_hold_is_not_there(app: SynthesizedApp) -> None:
+def test_resource_with_a_false_condition_is_omitted(app: SynthesizedApp) -> None:
     app.stack(
         "S",
         {"A": stream("a") | {"Condition": "No"}, "B": stream("b") | {"Condition": "Yes"}},
@@ -240,7 +242,7 @@ def test_a_resource_whose_condition_does_not_hold_is_not_there(app: SynthesizedA
     assert [each.name for each in read_assembly(app.folder).streams] == ["b"]
 
 
-def test_an_unknown_function_name_lists_those_that_there_are(app: SynthesizedApp) -> None:
+def test_unknown_function_error_lists_the_available_functions(app: SynthesizedApp) -> None:
     app.stack("S", {"F": function("one"), "G": function("two")}, assets=("code",))
     with pytest.raises(UnknownFunction, match=r"no function named 'three'.* one, two$"):
         read_assembly(app.folder).function("three")
@@ -275,7 +277,7 @@ def test_an_unknown_function_name_lists_those_that_there_are(app: SynthesizedApp
         ),
     ],
 )
-def test_what_is_not_understood_is_named_with_its_resource(
+def test_invalid_resource_raises_a_template_error_that_names_it(
     app: SynthesizedApp, resources: Json, said: str
 ) -> None:
     app.stack("S", resources, assets=("code",))
@@ -306,7 +308,7 @@ def test_a_parameter_that_the_service_refuses_is_named_with_its_resource(
         read_assembly(app.folder)
 
 
-def test_a_folder_without_an_assembly_says_what_makes_one(tmp_path: Path) -> None:
+def test_missing_assembly_error_suggests_cdk_synth(tmp_path: Path) -> None:
     with pytest.raises(TemplateError, match=r"manifest.json is missing: .*aws-cdk@latest synth"):
         read_assembly(tmp_path)
 

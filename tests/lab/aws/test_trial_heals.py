@@ -13,7 +13,9 @@ from shardlane.parking.stores import MemoryParkingStore
 from shardlane_lab.pytest_plugin import MappingTrials
 
 
-def test_parked_records_are_handled_when_the_cause_is_gone(kinesis_mapping: MappingTrials) -> None:
+def test_parked_records_are_handled_after_the_cause_is_fixed(
+    kinesis_mapping: MappingTrials,
+) -> None:
     """And what another test left in its own lot changes nothing."""
     other = parked_for_a_while(kinesis_mapping, 0)
     assert parked_for_a_while(kinesis_mapping, 600).consumer == other.consumer

@@ -109,16 +109,16 @@ def test_json_values_of_the_second_release_are_unchanged(outputs, name):
     assert_same_values(*outputs(SECOND, name))
 
 
-def test_schema_1_gives_the_first_report(outputs):
+def test_schema_1_report_matches_the_first_release(outputs):
     assert_same_values(*outputs(FIRST, "report", "--schema", "1"))
 
 
-def test_schema_1_gives_the_first_plan(outputs):
+def test_schema_1_plan_matches_the_first_release(outputs):
     """The first release averaged over seeds in a slightly different way."""
     assert_same_values(*outputs(FIRST, "plan", "--schema", "1"), rel=0.03)
 
 
-def test_validation_in_two_processes_gives_the_first_results(outputs):
+def test_validation_with_the_deprecated_processes_flag_matches_the_first_release(outputs):
     with pytest.warns(DeprecationWarning, match="--processes is deprecated"):
         assert_same_values(*outputs(FIRST, "validate", "--processes", "2"))
 
@@ -127,7 +127,7 @@ def test_validation_in_two_processes_gives_the_first_results(outputs):
     ("name", "retyped"),
     [("report", "/runs/(minutes|consumers/batches)"), ("plan", "/(choice|prices|options/cost)")],
 )
-def test_the_default_json_has_every_first_field_whose_name_is_free(outputs, name, retyped):
+def test_default_json_keeps_every_field_of_the_first_release_unless_retyped(outputs, name, retyped):
     then, now = (
         {re.sub(r"/\d+", "", path) for path, _ in leaves(json.loads(text))}
         for text in outputs(FIRST, name)
@@ -143,7 +143,9 @@ def test_the_cost_table_is_unchanged(outputs):
 
 
 @pytest.mark.parametrize("name", ["fast", "round"])
-def test_model_and_calibration_give_the_first_latencies(outputs, folders, name, monkeypatch):
+def test_model_and_calibration_reproduce_the_first_releases_polling_latencies(
+    outputs, folders, name, monkeypatch
+):
     monkeypatch.setattr("shardlane_lab.report.write_page", lambda *_: None)
     outputs(FIRST, name, "--out", f"{name}-now")
     then, now = (read_run(folders[FIRST] / each) for each in (name, f"{name}-now"))

@@ -17,7 +17,9 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> tuple[in
     return status, capsys.readouterr().err
 
 
-def test_alone_it_helps_and_a_slip_is_understood(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_arguments_print_help_and_a_typo_gets_a_suggestion(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main([]) == 0
     assert "COMMAND" in capsys.readouterr().out
     with pytest.raises(SystemExit):
@@ -25,7 +27,9 @@ def test_alone_it_helps_and_a_slip_is_understood(capsys: pytest.CaptureFixture[s
     assert "did you mean kinesis?" in capsys.readouterr().err
 
 
-def test_an_unknown_experiment_lists_those_that_ship(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_experiment_error_lists_the_built_in_experiments(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     status, error = said(capsys, "run", "round-9", "--out", "unused")
     assert status == 2
     assert "'round-9' is neither a file nor a built-in experiment" in error
@@ -51,7 +55,7 @@ def test_an_unknown_function_lists_those_of_the_template(
         ("\ud800", "not valid UTF-8"),
     ],
 )
-def test_an_event_file_that_cannot_be_used(
+def test_unusable_event_file_is_reported_with_its_path(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, content: str | None, expected: str
 ) -> None:
     event = tmp_path / "event.json"
@@ -89,7 +93,9 @@ def test_a_folder_without_an_app_is_named(
     assert f"{tmp_path} has no cdk.json" in error
 
 
-def test_an_app_that_fails_is_quoted(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_output_of_a_failing_app_is_included_in_the_error(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     (tmp_path / "cdk.json").write_text('{"app": "python3 app.py"}', encoding="utf-8")
     (tmp_path / "app.py").write_text("raise SystemExit('no such stage: moon')", encoding="utf-8")
     status, error = said(capsys, "run", "round-1", "--out", tmp_path, "--app", tmp_path)
@@ -113,7 +119,9 @@ def test_context_reaches_the_app(capsys: pytest.CaptureFixture[str], tmp_path: P
 
 
 @pytest.mark.parametrize("text", ["stage", "=prod"])
-def test_context_that_is_no_pair_is_refused(capsys: pytest.CaptureFixture[str], text: str) -> None:
+def test_context_that_is_not_a_key_value_pair_is_rejected(
+    capsys: pytest.CaptureFixture[str], text: str
+) -> None:
     with pytest.raises(SystemExit) as raised:
         main(["up", "-c", text])
     assert raised.value.code == 2
@@ -121,7 +129,7 @@ def test_context_that_is_no_pair_is_refused(capsys: pytest.CaptureFixture[str], 
 
 
 @pytest.mark.parametrize("option", [("--watch",), ("-c", "stage=prod")])
-def test_what_needs_the_app_does_not_go_with_an_assembly(
+def test_options_that_need_the_app_are_rejected_with_an_assembly(
     capsys: pytest.CaptureFixture[str], assembly: Path, option: tuple[str, ...]
 ) -> None:
     status, error = said(capsys, "up", "--assembly", assembly, *option)
@@ -139,7 +147,9 @@ def test_a_missing_node_is_named(
     assert "needs Node.js 22 or later" in error
 
 
-def test_a_report_of_nothing(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_report_rejects_a_folder_without_a_run(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
     status, error = said(capsys, "report", tmp_path)
     assert status == 2
     assert f"{tmp_path} is not a run folder" in error

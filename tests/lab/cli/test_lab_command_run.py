@@ -49,7 +49,7 @@ def labels_in(samples: Path) -> set[str]:
     return {each.label for each in read_run(samples.parent).samples} if samples.exists() else set()
 
 
-def test_ctrl_c_keeps_what_came_and_leaves_no_process(
+def test_ctrl_c_saves_the_partial_run_and_leaves_no_process(
     long_run: tuple[subprocess.Popen[str], set[int]], tmp_path: Path, reached: Reached
 ) -> None:
     process, below = long_run

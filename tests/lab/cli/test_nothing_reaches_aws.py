@@ -22,7 +22,7 @@ EVENT = ROOT / "tests" / "events" / "efo.json"
 
 
 @pytest.mark.parametrize("call", ["socket().connect(({!r}, {}))", "getaddrinfo({!r}, {})"])
-def test_the_reporter_sees_whom_a_client_speaks_to(reached, decoy_port, call):
+def test_connection_guard_blocks_and_records_a_connection_to_the_decoy(reached, decoy_port, call):
     """Otherwise the tests below would show nothing."""
     code = f"import socket; socket.{call.format(HERE, decoy_port)}"
     done = subprocess.run([sys.executable, "-c", code], check=False, capture_output=True)
@@ -30,7 +30,7 @@ def test_the_reporter_sees_whom_a_client_speaks_to(reached, decoy_port, call):
     assert reached() == ({"decoy"}, 1)
 
 
-def test_invoke_stays_here(reached: Reached, assembly: Path) -> None:
+def test_invoke_connects_only_to_localhost(reached: Reached, assembly: Path) -> None:
     done = lab("invoke", "order-latency-efo", EVENT, "--assembly", assembly)
     assert done.returncode == 0, done.stderr
     hosts, _ = reached()
@@ -38,7 +38,7 @@ def test_invoke_stays_here(reached: Reached, assembly: Path) -> None:
     check_secrets(done.stdout + done.stderr)
 
 
-def test_up_stays_here(reached: Reached, assembly: Path) -> None:
+def test_up_connects_only_to_localhost(reached: Reached, assembly: Path) -> None:
     process = started("up", "--assembly", assembly, "--json", "--verbose")
     assert process.stdout is not None
     try:

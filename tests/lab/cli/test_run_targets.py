@@ -55,7 +55,7 @@ def test_variants_run_one_after_the_other_into_one_report(
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="This system has no /dev/full")
-def test_a_disk_that_fills_up_costs_the_files_and_not_the_tables(
+def test_full_disk_fails_the_save_but_the_tables_are_still_printed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "samples.jsonl").symlink_to("/dev/full")
@@ -66,7 +66,7 @@ def test_a_disk_that_fills_up_costs_the_files_and_not_the_tables(
     assert last == f"shardlane-lab: cannot save the run to {tmp_path}: No space left on device"
 
 
-def test_a_virtual_run_that_is_stopped_keeps_what_it_has(
+def test_interrupted_virtual_run_saves_its_partial_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As Ctrl-C does, in the middle of virtual time."""
@@ -107,7 +107,7 @@ def no_aws(monkeypatch: pytest.MonkeyPatch) -> None:
         (("--region", "eu-west-1", "--profile", "moon"), "profile (moon) could not be found"),
     ],
 )
-def test_aws_is_checked_before_anything_starts(
+def test_aws_target_is_validated_before_the_run_starts(
     options: tuple[str, ...], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     threads = threading.active_count()

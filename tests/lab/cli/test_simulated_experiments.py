@@ -44,7 +44,7 @@ def played(name: str, variant: str = "", seconds: float = SECONDS) -> Run:
     return simulated.result()
 
 
-def test_a_processor_counts_in_virtual_time_too() -> None:
+def test_processor_publishes_its_metrics_in_virtual_time() -> None:
     """Under the names that the deployed functions have: the dashboard shows what failed."""
     run = played("poison-record")
     counted = {
@@ -77,7 +77,9 @@ INSIDE = {("round-1", ""), ("round-2", "")} | {
 
 
 @pytest.mark.parametrize(("name", "variant"), VARIANTS)
-def test_every_experiment_runs_and_keeps_its_promises(name: str, variant: str) -> None:
+def test_every_experiment_completes_with_the_expected_delivery_and_order(
+    name: str, variant: str
+) -> None:
     run = played(name, variant)
     planned = shortened(name, variant).plan().planned()
     assert run.record.complete
@@ -104,7 +106,7 @@ def assert_order(samples: list[Sample]) -> None:
         assert list(receipts) == sorted(receipts), key
 
 
-def test_propagation_is_what_the_documentation_says() -> None:
+def test_propagation_delay_matches_the_aws_documentation() -> None:
     """Source: "Develop enhanced fan-out consumers with dedicated throughput": 200 ms on average
     with one shared consumer, up to about 1,000 ms with five, 70 ms by enhanced fan-out."""
     one, five, pushed = (
@@ -117,7 +119,7 @@ def test_propagation_is_what_the_documentation_says() -> None:
     assert p50(pushed, "lambda-efo") == pytest.approx(70, rel=0.15)
 
 
-def test_nobody_receives_during_an_outage_and_everybody_catches_up() -> None:
+def test_consumers_receive_nothing_during_an_outage_and_catch_up_afterward() -> None:
     run = played("outage")
     (outage,) = shortened("outage").outages
     begins_ms = run.record.started_ms + outage.at_s * 1000
@@ -134,7 +136,7 @@ def test_nobody_receives_during_an_outage_and_everybody_catches_up() -> None:
         assert max(each.arrival_to_receive_ms for each in after) > outage.seconds * 500
 
 
-def test_a_function_stops_at_poison_and_a_loop_steps_over_it() -> None:
+def test_bad_record_delays_the_lambda_consumer_but_not_the_boto3_consumer() -> None:
     run = played("poison-record")
     assert max(latencies(run, "lambda-efo")) > 3_000
     assert max(latencies(run, "boto3-efo")) < 1_000
@@ -142,7 +144,7 @@ def test_a_function_stops_at_poison_and_a_loop_steps_over_it() -> None:
     assert sum(row.sum for row in failed) > 0
 
 
-def test_parallelization_helps_where_one_function_is_too_slow() -> None:
+def test_parallelization_factor_reduces_the_latency_of_a_slow_function() -> None:
     one, ten = (played("parallelization-factor", f"factor-{n}") for n in (1, 10))
     assert p50(one, "lambda-efo") > 10 * p50(ten, "lambda-efo")
 
@@ -159,7 +161,7 @@ def test_a_batch_window_saves_invocations_and_costs_latency() -> None:
     assert invocations(none) > 10 * invocations(five)
 
 
-def test_workers_by_key_keep_up_where_one_does_not() -> None:
+def test_eight_workers_reduce_the_latency_of_a_slow_handler() -> None:
     one, eight = (played("slow-handler", each) for each in ("one-worker", "eight-workers"))
     assert p50(one, "shardlane-efo") > 10 * p50(eight, "shardlane-efo")
 
@@ -178,7 +180,7 @@ def test_children_are_read_after_a_split_and_a_merge() -> None:
         assert len(shards) == 4, consumer.label  # the first, two halves, and the merged one
 
 
-def test_what_is_written_is_read_back_with_gauges(tmp_path: Path) -> None:
+def test_saved_run_is_read_back_with_its_samples_and_gauges(tmp_path: Path) -> None:
     run = played("hot-key")
     write_run(tmp_path, run)
     again = read_run(tmp_path)

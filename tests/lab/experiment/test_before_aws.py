@@ -94,7 +94,9 @@ def test_the_stack_is_found_by_its_outputs_and_what_is_missing_is_named() -> Non
         ),
     ],
 )
-def test_what_does_not_fit_is_named(values: dict[str, Any], said: str) -> None:
+def test_experiment_that_does_not_fit_the_deployment_is_rejected(
+    values: dict[str, Any], said: str
+) -> None:
     if not said:
         check_fits(changed(**values), Account(), DEPLOYED, in_region=False)
         return
@@ -102,13 +104,13 @@ def test_what_does_not_fit_is_named(values: dict[str, Any], said: str) -> None:
         check_fits(changed(**values), Account(), DEPLOYED, in_region=False)
 
 
-def test_a_mapping_that_is_off_and_a_load_function_that_is_not_there_are_named_together() -> None:
+def test_disabled_mapping_and_missing_load_function_are_reported_together() -> None:
     off = Account(get_event_source_mapping={"State": "Disabled"})
     with pytest.raises(LabError, match=r"is Disabled, not Enabled(.|\n)*no load function"):
         check_fits(changed(), off, DEPLOYED, in_region=True)
 
 
-def test_a_run_costs_at_most_so_much() -> None:
+def test_cost_estimate_rounds_up_consumer_hours_and_notes_unpriced_items() -> None:
     eight = changed(consumers=[{"kind": "boto3-efo", "count": 8}], seconds=3700)
     cost = run_cost(eight, read_prices("us-east-1"))
     hours = next(item for item in cost.items if item.unit == "h")
@@ -117,7 +119,7 @@ def test_a_run_costs_at_most_so_much() -> None:
     assert str(run_cost(changed(), read_prices("moon-1"))) == "$0.00 plus unpriced items"
 
 
-def test_a_stream_consumer_that_stays_is_named_because_it_is_billed() -> None:
+def test_leftover_stream_consumer_is_reported_as_still_billed() -> None:
     assert left_behind(Account(), DEPLOYED) == ["order-events-run-1a2b-boto3-efo-2"]
 
     def deregister(error: ClientError) -> None:

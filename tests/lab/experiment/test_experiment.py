@@ -31,7 +31,7 @@ def test_every_shipped_experiment_loads_and_is_named_like_its_file(name: str) ->
     assert experiment_file.load(experiment_file.find(name)).name == name
 
 
-def test_rounds_are_the_published_ones() -> None:
+def test_round_1_and_round_2_match_the_published_experiments() -> None:
     one, two = (experiment_file.load(experiment_file.find(name)) for name in ("round-1", "round-2"))
     assert [label for label, _ in one.labels()] == [
         "lambda-standard",
@@ -49,7 +49,7 @@ def test_rounds_are_the_published_ones() -> None:
         assert all(consumer.interval_ms == 200 for _, consumer in each.labels())
 
 
-def test_found_by_name_by_file_name_and_by_path(tmp_path: Path) -> None:
+def test_experiment_is_found_by_name_file_name_or_path(tmp_path: Path) -> None:
     round_1 = shipped()["round-1"]
     assert experiment_file.find("round-1") == round_1
     assert experiment_file.find("round-1.toml") == round_1
@@ -181,7 +181,7 @@ def test_a_bad_variant_is_named(tmp_path: Path, old: str, new: str, said: str) -
         experiment_file.load_runs(written(tmp_path, VARIANTS.replace(old, new)))
 
 
-def test_a_shorter_run_keeps_its_course() -> None:
+def test_shortened_experiment_scales_its_outage_and_keeps_load_and_consumers() -> None:
     whole = experiment_file.load(experiment_file.find("outage"))
     short = whole.shortened(whole.seconds / 10)
     assert short.outages[0].at_s == pytest.approx(whole.outages[0].at_s / 10)

@@ -18,7 +18,7 @@ def test_the_tables_of_fields_are_those_of_the_model() -> None:
     assert shown.strip() == tables().strip()
 
 
-def test_every_field_says_what_it_means() -> None:
+def test_every_field_has_a_description() -> None:
     assert "None" not in tables()
 
 

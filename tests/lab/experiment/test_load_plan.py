@@ -29,7 +29,7 @@ def test_a_steady_load_is_evenly_spaced_with_keys_in_turn() -> None:
     assert [each.key for each in records[:4]] == ["key-0", "key-1", "key-2", "key-0"]
 
 
-def test_steps_change_the_rate_from_their_moment_on() -> None:
+def test_each_step_changes_the_rate_from_its_start_time() -> None:
     times = times_s(plan(steps=((4.0, 0.0), (6.0, 20.0))))
     assert sum(at_s < 4 for at_s in times) == 20
     assert sum(4 <= at_s < 6 for at_s in times) == 0
@@ -37,13 +37,13 @@ def test_steps_change_the_rate_from_their_moment_on() -> None:
     assert times == sorted(times)
 
 
-def test_a_burst_comes_on_top_and_at_once() -> None:
+def test_burst_adds_its_records_at_one_instant() -> None:
     times = times_s(plan(bursts=((3.05, 100),)))
     assert Counter(times)[3.05] == 100
     assert len(times) == 150
 
 
-def test_poison_has_no_number_and_takes_none_from_the_others() -> None:
+def test_poison_record_is_unnumbered_and_leaves_no_gap_in_the_numbering() -> None:
     records = plan(poison=((5.0, 7),)).planned()
     (bad,) = [each for each in records if each.seq is None]
     assert (bad.at_ms, bad.key) == (5000.0, "key-7")
@@ -58,7 +58,7 @@ def test_a_hot_key_has_its_share() -> None:
 
 
 @pytest.mark.parametrize(("distribution", "most"), [("uniform", 0.1), ("zipf", 0.341)])
-def test_keys_by_lot(distribution: str, most: float) -> None:
+def test_random_keys_follow_the_chosen_distribution(distribution: str, most: float) -> None:
     keys = Counter(each.key for each in plan(seconds=1000.0, distribution=distribution).planned())
     assert max(keys.values()) / 5000 == pytest.approx(most, abs=0.03)
     assert len(keys) == 10
@@ -78,7 +78,7 @@ def read(data: bytes) -> Record:
     )
 
 
-def test_a_payload_is_what_the_consumers_read_and_as_long_as_asked() -> None:
+def test_payload_is_readable_by_consumers_and_has_the_requested_size() -> None:
     made = plan(record_bytes=1000, handle_ms=5.0)
     data = made.payload(Planned(0.0, "key-0", 3), 1_780_000_000_000.25, 1_780_000_000_000.0)
     load = load_payload_of(read(data))

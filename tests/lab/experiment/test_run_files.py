@@ -84,7 +84,7 @@ def a_run() -> Run:
     return Run(record, [sample(0)], [])
 
 
-def test_a_run_comes_back_as_it_was(tmp_path: Path) -> None:
+def test_run_is_unchanged_after_writing_and_reading(tmp_path: Path) -> None:
     samples = [sample(0), sample(1, key="schlüssel", sequence_number="4" * 56, done_ms=9.25)]
     data = [Datum("AWS/Lambda", "N", dimensions(B="2", A="1"), value, 0) for value in (1.5, 2, 2)]
     gauge = Gauge(label="x", at_ms=1.0, channel_depth=64, lag_ms=1500.5, unsettled=80)
@@ -107,12 +107,12 @@ def test_a_line_that_was_cut_off_is_left_out_and_a_damaged_one_is_an_error(
             read_run(tmp_path)
 
 
-def test_a_folder_without_a_run_says_so(tmp_path: Path) -> None:
+def test_folder_without_a_run_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match=r"is not a run folder: run\.json"):
         read_run(tmp_path)
 
 
-def test_a_damaged_record_says_which_file(tmp_path: Path) -> None:
+def test_damaged_run_file_is_named_in_the_error(tmp_path: Path) -> None:
     write_run(tmp_path, a_run())
     (tmp_path / "run.json").write_text('{"consumers": [], "speed": 1}', encoding="utf-8")
     with pytest.raises(InputError, match=r"run\.json: name: this field is required"):

@@ -28,7 +28,9 @@ def receive(collector: Collector, seq: int, label: str = "a") -> None:
         pytest.param({20: 0, 40: 0}, 40 + QUIET_S, id="a duplicate is a sign"),
     ],
 )
-def test_a_run_ends_when_all_has_come_or_nothing_comes(at_s: dict[int, int], ends_s: float) -> None:
+def test_run_ends_when_all_records_arrive_or_after_a_quiet_period(
+    at_s: dict[int, int], ends_s: float
+) -> None:
     """``at_s``: which of the two records comes at which second."""
     collector = Collector("r", ["a"])
     for seq in (0, 1):
@@ -48,7 +50,7 @@ def test_a_run_ends_when_all_has_come_or_nothing_comes(at_s: dict[int, int], end
     assert run_virtual(wait()) == ends_s
 
 
-def test_trouble_is_remarked_on_and_an_event_that_nobody_knows_is_an_error() -> None:
+def test_collector_notes_failures_and_rejects_unknown_events() -> None:
     collector = Collector("r", ["a"])
     collector.tell("not-sent", seq=3, reason="no network")
     collector.tell("unreadable", label="a", sequence_number="1", reason="not JSON")

@@ -59,7 +59,7 @@ def test_an_experiment_gets_the_stream_and_the_copies_that_it_needs(template: Te
     assert len({each.name for each in ten.consumers}) == 10
 
 
-def test_parameters_that_an_experiment_leaves_out_stay() -> None:
+def test_mapping_parameters_that_an_experiment_omits_are_unchanged() -> None:
     changed = Mapping(batch_size=7, window_s=3, parallelization_factor=5).over(RECOMMENDED)
     assert changed == replace(
         RECOMMENDED, batch_size=7, maximum_batching_window_s=3, parallelization_factor=5

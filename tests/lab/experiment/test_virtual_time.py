@@ -33,7 +33,7 @@ def test_a_timeout_fires_when_nothing_else_happens() -> None:
     assert run_virtual(main()) == pytest.approx(300)
 
 
-def test_waiting_for_what_never_comes_is_an_error_not_a_hang() -> None:
+def test_deadlock_raises_an_error_instead_of_hanging() -> None:
     async def main() -> None:
         await asyncio.Event().wait()
 
@@ -41,7 +41,7 @@ def test_waiting_for_what_never_comes_is_an_error_not_a_hang() -> None:
         run_virtual(main())
 
 
-def test_two_runs_do_the_same() -> None:
+def test_virtual_time_is_deterministic() -> None:
     async def main() -> list[float]:
         times: list[float] = []
 

@@ -13,7 +13,7 @@ from shardlane_lab.incidents.struggling import SINK_INCIDENTS
 pytestmark = pytest.mark.long("it simulates whole incidents")
 
 
-def test_an_incident_is_played_against_all_three_consumers(monkeypatch, tmp_path, capsys):
+def test_incident_is_simulated_for_all_three_consumers(monkeypatch, tmp_path, capsys):
     monkeypatch.setitem(scenarios.INCIDENTS, "tenant-down", scenarios.tenant_down(40))
     assert main(["poison", "--incident", "tenant-down", "--out", str(tmp_path)]) == 0
     assert "Powertools + bisect" in capsys.readouterr().out
@@ -26,7 +26,7 @@ def test_an_incident_is_played_against_all_three_consumers(monkeypatch, tmp_path
     assert bisecting["out_of_order"] > 0
 
 
-def test_a_sink_is_played_against_several_kinds_of_handler(monkeypatch, tmp_path, capsys):
+def test_sink_incident_is_simulated_for_several_kinds_of_handler(monkeypatch, tmp_path, capsys):
     short = replace(SINK_INCIDENTS["rate-limit"], traffic_s=25, burst=100)
     monkeypatch.setitem(SINK_INCIDENTS, "rate-limit", short)
     assert main(["poison", "--incident", "rate-limit", "--markdown", "--out", str(tmp_path)]) == 0
@@ -49,7 +49,7 @@ def test_an_incident_can_have_several_shards(monkeypatch, tmp_path, capsys):
     assert bisecting["unhandled"] == bisecting["discarded"] > 0
 
 
-def test_a_large_stream_is_played_beside_powertools(tmp_path, capsys):
+def test_large_stream_incident_is_compared_with_powertools(tmp_path, capsys):
     options = ["--shards", "2", "--fault-s", "4", "--max-parked-keys", "5", "--unique-keys"]
     options += ["--new-environments", "--out", str(tmp_path)]
     assert main(["poison", "--incident", "large-tenant", *options]) == 0

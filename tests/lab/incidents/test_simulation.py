@@ -24,7 +24,7 @@ def environments_used(seconds, *, replace_at_s=None, **options):
     return [used.index(each) for each in used]
 
 
-def test_environments_take_turns():
+def test_environments_are_used_in_round_robin_order():
     assert environments_used(7, environments=3) == [0, 1, 2, 0, 1, 2, 0]
 
 

@@ -18,7 +18,7 @@ def push_ms(caller: Caller) -> list[float]:
     return sorted(delays.push_ms(random, caller) for _ in range(DRAWS))
 
 
-def test_a_push_to_lambda_is_nearly_uniform() -> None:
+def test_push_delay_to_lambda_matches_the_published_percentiles() -> None:
     """Published: p50 68, p90 109, p99 119 ms."""
     drawn = push_ms(Caller.EVENT_SOURCE_MAPPING)
     assert percentile(drawn, 50) == pytest.approx(68, abs=2)
@@ -27,7 +27,7 @@ def test_a_push_to_lambda_is_nearly_uniform() -> None:
     assert drawn[0] > 8
 
 
-def test_a_client_sees_a_little_more_and_sometimes_much_more() -> None:
+def test_push_delay_to_an_api_client_has_a_higher_mean_and_a_long_tail() -> None:
     mapping, client = push_ms(Caller.EVENT_SOURCE_MAPPING), push_ms(Caller.API)
     assert statistics.fmean(client) - statistics.fmean(mapping) == pytest.approx(
         7.5 + 0.08 * 30, abs=1
@@ -35,7 +35,7 @@ def test_a_client_sees_a_little_more_and_sometimes_much_more() -> None:
     assert client[-1] > 150
 
 
-def test_a_put_takes_66_ms_and_a_log_normal_share() -> None:
+def test_put_delay_is_66_ms_plus_a_log_normal_component() -> None:
     random, delays = Random(1), Delays.measured()
     drawn = sorted(delays.put_ms(random) for _ in range(DRAWS))
     assert drawn[0] > 66
@@ -43,7 +43,7 @@ def test_a_put_takes_66_ms_and_a_log_normal_share() -> None:
     assert percentile(drawn, 84.13) == pytest.approx(66 + 5.06 * 2.815, abs=1)  # one sigma
 
 
-def test_visibility_and_round_trip() -> None:
+def test_visibility_and_get_records_delays_are_in_their_measured_ranges() -> None:
     random, delays = Random(1), Delays.measured()
     visible = [delays.visibility_ms(random) for _ in range(DRAWS)]
     assert min(visible) >= 21
@@ -52,7 +52,7 @@ def test_visibility_and_round_trip() -> None:
     assert (min(trips), max(trips)) == pytest.approx((4, 7), abs=0.01)
 
 
-def test_without_delays_nothing_is_drawn() -> None:
+def test_disabled_delays_are_zero_and_use_no_random_numbers() -> None:
     random, delays = Random(1), Delays.none()
     before = random.getstate()
     assert delays.put_ms(random) == delays.visibility_ms(random) == 0
@@ -60,7 +60,7 @@ def test_without_delays_nothing_is_drawn() -> None:
     assert random.getstate() == before
 
 
-def test_a_push_is_never_early() -> None:
+def test_push_delay_is_never_negative() -> None:
     random, delays = Random(1), Delays(push_sigma_ms=5)
     assert min(delays.push_ms(random, Caller.API) for _ in range(1000)) == 0
 

@@ -23,7 +23,7 @@ def fired(plan: FaultPlan, matches: int) -> list[bool]:
     return [plan.draw(THROTTLE, Site("GetRecords")) is not None for _ in range(matches)]
 
 
-def test_the_same_seed_fires_at_the_same_matches() -> None:
+def test_same_seed_triggers_faults_on_the_same_calls() -> None:
     rule = Fault(kind=FaultKind.THROTTLE, probability=0.3)
     first, second, other = (fired(FaultPlan((rule,), seed), 200) for seed in (1, 1, 2))
     assert first == second
@@ -31,7 +31,7 @@ def test_the_same_seed_fires_at_the_same_matches() -> None:
     assert 30 < sum(first) < 90
 
 
-def test_a_burst_fires_so_often_in_a_row() -> None:
+def test_burst_sets_the_number_of_consecutive_faults() -> None:
     rule = Fault(kind=FaultKind.THROTTLE, probability=0.1, burst=4)
     text = "".join("x" if each else "." for each in fired(FaultPlan((rule,), 5), 400))
     runs = [len(run) for run in text.split(".") if run]
@@ -39,12 +39,12 @@ def test_a_burst_fires_so_often_in_a_row() -> None:
     assert all(run % 4 == 0 for run in runs)
 
 
-def test_after_and_times_bound_a_rule() -> None:
+def test_after_and_times_options_limit_when_a_rule_fires() -> None:
     rule = Fault(kind=FaultKind.THROTTLE, after=2, times=3)
     assert fired(FaultPlan((rule,)), 7) == [False, False, True, True, True, False, False]
 
 
-def test_a_toml_file_is_a_plan(tmp_path: Path) -> None:
+def test_plan_is_loaded_from_a_toml_file(tmp_path: Path) -> None:
     path = tmp_path / "faults.toml"
     path.write_text(
         'seed = 7\n[[fault]]\nkind = "latency"\noperation = "PutRecord"\nms = 500\n'
@@ -56,7 +56,7 @@ def test_a_toml_file_is_a_plan(tmp_path: Path) -> None:
     assert plan.rules[1].probability == 0.01
 
 
-def test_a_json_file_is_a_plan_and_a_plan_shows_itself_so(tmp_path: Path) -> None:
+def test_json_plan_is_loaded_and_serialized_with_its_counters(tmp_path: Path) -> None:
     path = tmp_path / "faults.json"
     path.write_text('{"seed": 7, "fault": [{"kind": "duplicate", "records": 3}]}')
     plan = read_fault_plan(path)
@@ -90,7 +90,7 @@ def test_a_json_file_is_a_plan_and_a_plan_shows_itself_so(tmp_path: Path) -> Non
         ),
     ],
 )
-def test_a_wrong_plan_says_what_is_wrong(values: Any, words: str) -> None:
+def test_invalid_plan_is_rejected_with_the_reason(values: Any, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         fault_plan(values)
 

@@ -23,7 +23,7 @@ def test_region_and_account_are_in_the_stream_arn():
     ("shape", "expected"),
     [("token-bucket", [5, 1, 4]), ("sliding-window", [5, 0, 5]), ("fixed-window", [5, 5, 0])],
 )
-def test_get_records_shape(shape, expected):
+def test_get_records_shape_determines_when_reads_are_throttled(shape, expected):
     kinesis = Kinesis(limits=service_settings({"limits": {"get_records_shape": shape}}).limits)
     kinesis.call("CreateStream", STREAM | {"ShardCount": 1}, 0)
     start = STREAM | {"ShardId": "shardId-000000000000", "ShardIteratorType": "LATEST"}

@@ -33,7 +33,7 @@ def number(cell: str) -> float:
     return float(cell.replace(",", ""))
 
 
-def test_every_limit_is_there_with_its_number_and_whether_it_can_be_off() -> None:
+def test_page_lists_every_limit_with_its_default_and_whether_it_can_be_disabled() -> None:
     shown = rows("Limits")
     assert sorted(shown) == sorted(each.name for each in fields(Limits))
     for each in fields(Limits):
@@ -44,14 +44,14 @@ def test_every_limit_is_there_with_its_number_and_whether_it_can_be_off() -> Non
             assert number(default) == value, each.name
 
 
-def test_every_delay_is_there_with_its_measured_value() -> None:
+def test_page_lists_every_delay_with_its_measured_value() -> None:
     shown = rows("Delays")
     assert list(shown) == [each.name for each in fields(Delays)]
     for name, (measured, _) in shown.items():
         assert number(measured) == getattr(Delays.measured(), name), name
 
 
-def test_every_fault_is_there_with_the_operations_at_which_it_happens() -> None:
+def test_page_lists_every_fault_with_the_operations_it_applies_to() -> None:
     shown = rows("Faults")
     assert list(shown) == [kind.value for kind in FaultKind]
     for name, (_, places) in shown.items():
@@ -70,14 +70,14 @@ def test_every_field_of_a_rule_is_named() -> None:
         assert re.search(rf"\b{each.name}\b", section), each.name
 
 
-def test_every_operation_that_is_missing_is_named_and_no_other() -> None:
+def test_page_lists_exactly_the_unsupported_operations() -> None:
     missing = re.search(r"- \*\*Unsupported operations\*\*.*?(?=\n- )", PAGE, re.S)
     assert missing is not None
     named = set(re.findall(r"`(\w+)`", missing[0])) - {"UnknownOperationException"}
     assert named == service_operations() - local_operations()
 
 
-def test_the_files_of_the_page_can_be_read() -> None:
+def test_example_files_on_the_page_are_valid() -> None:
     settings, faults = re.findall(r"<<'END'\n(\[.*?|seed.*?)END\n", PAGE, re.S)
     assert service_settings(tomllib.loads(settings)).limits.write_bytes_per_s is None
     assert len(fault_plan(tomllib.loads(faults)).rules) == 3

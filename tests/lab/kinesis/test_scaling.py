@@ -12,7 +12,7 @@ from shardlane_lab.kinesis.shard import SPACE, HashKeyRange, even_ranges
 
 
 @given(st.sets(st.integers(1, SPACE - 1), max_size=12), st.integers(1, 12))
-def test_the_steps_end_at_even_ranges(cuts: set[int], count: int) -> None:
+def test_scaling_steps_produce_even_hash_key_ranges(cuts: set[int], count: int) -> None:
     bounds = [0, *sorted(cuts), SPACE]
     present = [HashKeyRange(low, high - 1) for low, high in pairwise(bounds)]
     for step in steps_to(present, count):

@@ -51,7 +51,7 @@ def watched() -> Watched:
     return Watched()
 
 
-def test_writes(watched: Watched) -> None:
+def test_writes_publish_incoming_and_success_metrics(watched: Watched) -> None:
     watched.call("PutRecord", StreamName="orders", Data=b"12345", PartitionKey="key")
     entries = [{"Data": b"1234567", "PartitionKey": "key"}] * 3
     watched.call("PutRecords", StreamName="orders", Records=entries)
@@ -63,7 +63,7 @@ def test_writes(watched: Watched) -> None:
     assert watched.dimensions["IncomingBytes"] == STREAM
 
 
-def test_throttled_writes(watched: Watched) -> None:
+def test_throttled_writes_publish_throttling_metrics(watched: Watched) -> None:
     watched.call("PutRecord", StreamName="orders", Data=b"x" * (2**20 - 1), PartitionKey="k")
     with pytest.raises(ServiceError):
         watched.call("PutRecord", StreamName="orders", Data=b"x", PartitionKey="k")
@@ -75,7 +75,7 @@ def test_throttled_writes(watched: Watched) -> None:
     assert watched.values["PutRecords.ThrottledRecords"] == [2]
 
 
-def test_reads_and_throttled_reads(watched: Watched) -> None:
+def test_reads_publish_get_records_and_throttling_metrics(watched: Watched) -> None:
     watched.call("PutRecord", StreamName="orders", Data=b"1234", PartitionKey="k")
     watched.now_ms += 1500
     iterator = watched.iterator()
@@ -95,7 +95,7 @@ def test_the_iterator_age_of_an_empty_read_is_zero(watched: Watched) -> None:
     assert watched.values["GetRecords.IteratorAgeMilliseconds"] == [0]
 
 
-def test_subscriptions(watched: Watched) -> None:
+def test_subscriptions_publish_subscribe_to_shard_metrics(watched: Watched) -> None:
     arn = "arn:aws:kinesis:us-east-1:000000000000:stream/orders"
     made = watched.call("RegisterStreamConsumer", StreamARN=arn, ConsumerName="efo")
     watched.call("PutRecord", StreamName="orders", Data=b"1234", PartitionKey="k")

@@ -15,7 +15,7 @@ from shardlane_lab.kinesis.limits import (
 )
 
 
-def test_a_file_replaces_what_it_says(tmp_path: Path) -> None:
+def test_settings_file_overrides_only_the_values_it_contains(tmp_path: Path) -> None:
     path = tmp_path / "service.toml"
     path.write_text(
         '[limits]\nget_records_per_s = 10\nwrite_bytes_per_s = "off"\ncalls_per_s = "off"\n'
@@ -27,7 +27,7 @@ def test_a_file_replaces_what_it_says(tmp_path: Path) -> None:
     assert read.delays.put_base_ms == Delays.measured().put_base_ms
 
 
-def test_nothing_said_is_the_service_without_delays() -> None:
+def test_empty_settings_give_the_default_limits_and_no_delays() -> None:
     read = service_settings({})
     assert read.limits == Limits()
     assert read.delays == Delays.none()
@@ -64,7 +64,7 @@ def test_rates_of_control_calls_can_be_given(tmp_path: Path) -> None:
         ({"delays": {"push_ms": 1}}, r"delays\.push_ms: unknown key; valid keys are put_base_ms, "),
     ],
 )
-def test_a_wrong_file_says_what_is_wrong(values: Any, words: str) -> None:
+def test_invalid_settings_are_rejected_with_the_reason(values: Any, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         service_settings(values)
 

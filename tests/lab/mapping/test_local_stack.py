@@ -190,7 +190,7 @@ def test_records_go_through_functions_tables_queues_and_metrics(template: Templa
     asyncio.run(main())
 
 
-def test_k02_k10_k23_two_functions_of_one_stream_tell_a_topic(tmp_path: Path) -> None:
+def test_k02_k10_k23_two_functions_of_one_stream_send_failures_to_a_topic(tmp_path: Path) -> None:
     """From the template to the envelope that SNS puts around each message."""
     topic = {"Type": "AWS::SNS::Topic", "Properties": {"TopicName": "failed"}}
     retried_once = {

@@ -51,7 +51,7 @@ def test_without_a_window_a_batch_goes_as_soon_as_there_is_a_record(
     assert trial.invocations[0].at_s == pytest.approx(10.3)
 
 
-def test_a_window_gathers_from_the_first_record_on(
+def test_batching_window_starts_at_the_first_record(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(succeed, source=source, maximum_batching_window_s=20)

@@ -69,7 +69,7 @@ def test_every_half_keeps_the_retries_that_its_batch_had_used(
     assert batches(trial) == expected
 
 
-def test_without_bisect_the_whole_batch_is_retried_and_given_up(
+def test_without_bisect_the_whole_batch_is_retried_and_discarded(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(poison("c"), maximum_retry_attempts=1)
@@ -101,7 +101,7 @@ def test_with_a_partial_response_the_split_is_at_the_reported_number(
         (True, ["abcd", "ab", "a", "a", "b", "cd"], [("RetryAttemptsExhausted", 1)]),
     ],
 )
-def test_whether_a_batch_is_halved_when_its_first_record_is_reported(
+def test_first_reported_is_halved_switch_controls_bisecting_at_the_first_record(
     kinesis_mapping: MappingTrials,
     halved: bool,
     expected: list[str],

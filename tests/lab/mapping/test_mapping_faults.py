@@ -54,7 +54,7 @@ def test_every_record_is_handled_in_order_and_once(
 
 
 @pytest.mark.parametrize("source", ["standard", "efo"])
-def test_what_the_service_repeats_reaches_the_function_again(
+def test_record_duplicated_by_kinesis_reaches_the_function_twice(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     """At least once: a record that is read twice is two records to a mapping."""
@@ -68,7 +68,7 @@ def test_what_the_service_repeats_reaches_the_function_again(
     assert trial.given() == ["a", "a", "b"]
 
 
-def test_silence_is_noticed_after_35_seconds(kinesis_mapping: MappingTrials) -> None:
+def test_silent_subscription_is_replaced_after_35_seconds(kinesis_mapping: MappingTrials) -> None:
     silence = Fault(kind=FaultKind.SILENCE, times=1)
     trial = kinesis_mapping(succeed, source="efo", faults=FaultPlan((silence,)))
     trial.put("a")

@@ -38,7 +38,7 @@ def test_the_checkpoint_moves_past_what_was_filtered_out(
     }
 
 
-def test_the_checkpoint_does_not_move_past_an_unfinished_record_before_it(
+def test_filtered_record_does_not_move_the_checkpoint_past_an_unfinished_one(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(poison('{"city": "Seattle"}'), filters=(CITY,))

@@ -85,7 +85,9 @@ def test_a_partial_failure_counts_the_records_that_are_sent_again(
     assert trial.metric("OnFailureDestinationDeliveredEventCount") == [2]
 
 
-def test_dropped_is_what_no_destination_was_told_of(kinesis_mapping: MappingTrials) -> None:
+def test_discarded_record_counts_as_dropped_if_no_destination_receives_it(
+    kinesis_mapping: MappingTrials,
+) -> None:
     for options in ({"on_failure": None}, {"destination_fails": True}):
         trial = kinesis_mapping(poison("bad"), maximum_retry_attempts=0, **options)
         trial.put("bad")

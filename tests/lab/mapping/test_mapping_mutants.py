@@ -17,7 +17,7 @@ HERE = Path(__file__).parent
 REFUSED_END = 'except InvocationRefused as refusal:\n                log.debug("'
 REFUSED_END_TEST = (
     "windows",
-    "the_last_invocation_of_a_window_is_tried_again_when_it_was_refused",
+    "throttled_final_invocation_of_a_window_is_retried",
 )
 
 MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
@@ -37,7 +37,7 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
         "batches",
         "if not config.report_batch_item_failures or failures is None",
         "if failures is None",
-        ("partial", "the_answer_is_not_read_unless_the_mapping_asks_for_it"),
+        ("partial", "partial_response_is_ignored_without_report_batch_item_failures"),
     ),
     "a partial response splits in the middle": (
         "batches",
@@ -122,7 +122,7 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
         "await self._end_window(self._window, final=True, early=False)",
         "self._mapping.checkpoints.windows.clear(); "
         "await self._end_window(self._window, final=True, early=False)",
-        ("windows", "a_refused_last_invocation_is_still_owed_after_a_restart"),
+        ("windows", "throttled_final_invocation_is_retried_after_a_restart"),
     ),
 }
 
@@ -138,7 +138,7 @@ def processes() -> Iterator[ProcessPoolExecutor]:
 
 
 @pytest.mark.parametrize("rule", MUTANTS)
-def test_a_broken_rule_is_noticed(rule: str, processes: ProcessPoolExecutor) -> None:
+def test_each_mutant_fails_its_test(rule: str, processes: ProcessPoolExecutor) -> None:
     module, old, new, test = MUTANTS[rule]
     change = Change(module, old, new)
     status, printed = processes.submit(run_tests, change, [argument(test)]).result()
@@ -147,7 +147,7 @@ def test_a_broken_rule_is_noticed(rule: str, processes: ProcessPoolExecutor) -> 
     assert "ImportError" not in printed, printed
 
 
-def test_without_a_change_the_same_tests_pass(processes: ProcessPoolExecutor) -> None:
+def test_mutant_tests_pass_on_unmodified_code(processes: ProcessPoolExecutor) -> None:
     arguments = sorted({argument(test) for *_, test in MUTANTS.values()})
     status, printed = processes.submit(run_tests, None, arguments).result()
     assert status == pytest.ExitCode.OK, printed

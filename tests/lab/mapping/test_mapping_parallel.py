@@ -20,7 +20,7 @@ def most_at_once(trial: MappingTrial, duration_s: float) -> int:
     return max(sum(0 <= at - each < duration_s for each in starts) for at in starts)
 
 
-def test_up_to_factor_batches_of_a_shard_run_at_once(
+def test_parallelization_factor_limits_concurrent_batches_per_shard(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(

@@ -64,7 +64,7 @@ def test_a_good_identifier_beside_a_malformed_one_fails_the_whole_batch(
     assert batches(reporting(kinesis_mapping, handler)) == ["abcd", "abcd"]
 
 
-def test_the_answer_is_not_read_unless_the_mapping_asks_for_it(
+def test_partial_response_is_ignored_without_report_batch_item_failures(
     kinesis_mapping: MappingTrials,
 ) -> None:
     """And the test is told, since the records are lost."""

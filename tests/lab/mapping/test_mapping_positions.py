@@ -50,7 +50,7 @@ def started_late(trials: MappingTrials, source: str, **options: Any) -> MappingT
     ],
     ids=["horizon", "latest", "at-arrival", "after-arrival"],
 )
-def test_starting_position(
+def test_starting_position_determines_which_records_are_delivered(
     kinesis_mapping: MappingTrials, source: str, options: dict[str, Any], handled: list[str]
 ) -> None:
     assert started_late(kinesis_mapping, source, **options).given() == handled
@@ -100,7 +100,7 @@ def test_a_batch_that_is_interrupted_is_read_again(
     assert trial.given()[before : before + 2] == ["good", "bad"]
 
 
-def test_what_passed_its_retention_while_the_mapping_was_stopped_is_gone(
+def test_records_that_expire_while_the_mapping_is_stopped_are_not_delivered(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(succeed, source=source)

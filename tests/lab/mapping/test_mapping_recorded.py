@@ -116,7 +116,7 @@ def test_a_record_without_a_key_reaches_the_event_without_the_field(
     assert sorted(map(int, trial.handled())) == list(range(20))
 
 
-def test_k06_the_next_batch_waits_for_the_answer_to_the_one_before(
+def test_k06_the_next_batch_waits_for_the_previous_invocation(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(succeed, batch_size=10, duration_s=5, timeout_s=9)
@@ -161,7 +161,7 @@ def test_k09_a_failure_goes_to_the_queue_after_the_retries(mapped: Any) -> None:
     the_message(trial, 2, "Unhandled", record)
 
 
-def test_k11_a_bucket_gets_the_event_too(mapped: Any) -> None:
+def test_k11_an_s3_destination_also_receives_the_event(mapped: Any) -> None:
     trial = mapped(poison("custom"), maximum_retry_attempts=1, on_failure="s3")
     record = trial.put("custom")
     trial.settle()
@@ -238,7 +238,7 @@ def test_k14_an_exception_counts_as_failed_although_failures_can_be_reported(map
     ],
     ids=str,
 )
-def test_k15_an_answer_without_entries_is_success(mapped: Any, payload: Any) -> None:
+def test_k15_a_response_without_failures_is_a_success(mapped: Any, payload: Any) -> None:
     trial = mapped(answer(payload), maximum_retry_attempts=2, report_batch_item_failures=True)
     trial.put("hello")
     trial.settle()
@@ -257,7 +257,7 @@ def too_old(trial: MappingTrial, attempts: int, record: str) -> None:
     assert info["batchSize"] == 1
 
 
-def test_k17_a_record_that_grows_too_old_while_it_is_retried(mapped: Any) -> None:
+def test_k17_a_record_that_exceeds_the_maximum_age_during_retries_is_discarded(mapped: Any) -> None:
     trial = mapped(poison("stream-data"), maximum_record_age_s=60, start_now=False)
     record = trial.put("stream-data")
     trial.start()
@@ -266,7 +266,9 @@ def test_k17_a_record_that_grows_too_old_while_it_is_retried(mapped: Any) -> Non
     too_old(trial, 8, record)
 
 
-def test_k18_a_record_that_is_too_old_before_the_first_read(mapped: Any, source: str) -> None:
+def test_k18_a_record_over_the_maximum_age_is_discarded_without_an_invocation(
+    mapped: Any, source: str
+) -> None:
     trial = mapped(
         poison("stream-data"),
         source=source,
@@ -282,7 +284,7 @@ def test_k18_a_record_that_is_too_old_before_the_first_read(mapped: Any, source:
     too_old(trial, 1, record)
 
 
-def test_k19_an_old_record_is_cut_out_and_the_fresh_ones_go_on(mapped: Any) -> None:
+def test_k19_an_old_record_is_discarded_and_newer_ones_are_delivered(mapped: Any) -> None:
     trial = mapped(
         succeed,
         batch_size=10,

@@ -115,7 +115,7 @@ def test_a_finished_parent_is_not_read_again_after_a_restart(
     assert trial.given() == ["a", "b", "c"]
 
 
-def test_a_parent_that_the_stream_has_forgotten_does_not_hold_up_its_child(
+def test_expired_parent_shard_does_not_block_its_child(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(succeed, source=source, start_now=False)
@@ -127,7 +127,7 @@ def test_a_parent_that_the_stream_has_forgotten_does_not_hold_up_its_child(
     assert trial.given() == ["b"]
 
 
-def test_split_and_merge_again_and_again_keeps_every_record_in_the_order_of_its_key(
+def test_repeated_splits_and_merges_preserve_per_key_order(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(succeed, source=source, duration_s=0.3)

@@ -27,7 +27,7 @@ def test_a_batch_is_tried_once_and_then_as_often_as_retries_allow(
     assert conditions(trial.on_failure) == ["RetryAttemptsExhausted"]
 
 
-def test_the_shard_goes_on_after_what_was_given_up(
+def test_shard_continues_after_a_discarded_batch(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = kinesis_mapping(poison("bad"), source=source, maximum_retry_attempts=1)
@@ -49,7 +49,7 @@ def test_nothing_newer_of_the_shard_starts_while_a_batch_is_retried(
     assert set(trial.given()) == {"bad"}
 
 
-def test_without_limits_a_batch_is_retried_until_the_stream_forgets_it(
+def test_batch_without_limits_is_retried_until_retention_expires(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(poison("bad"), undocumented=Undocumented(retry_longest_s=600))
@@ -83,7 +83,9 @@ def test_a_throttled_invocation_consumes_no_retry(
     assert sum(trial.metric("Throttles")) >= 2
 
 
-def test_throttling_ends_at_the_maximum_age(kinesis_mapping: MappingTrials) -> None:
+def test_throttled_batch_is_discarded_at_the_maximum_record_age(
+    kinesis_mapping: MappingTrials,
+) -> None:
     trial = kinesis_mapping(succeed, concurrency=0, maximum_record_age_s=60)
     trial.put("a")
     trial.settle(200)
@@ -118,7 +120,7 @@ def test_a_message_that_cannot_be_delivered_is_counted_and_the_shard_goes_on(
     assert "the destination is unavailable" in caplog.text
 
 
-def test_a_record_too_large_for_any_event_is_given_up_alone(
+def test_record_too_large_for_any_event_is_discarded_alone(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(succeed)
@@ -135,7 +137,9 @@ def test_a_record_too_large_for_any_event_is_given_up_alone(
     assert [each["KinesisBatchInfo"]["batchSize"] for each in trial.on_failure] == [1]
 
 
-def test_an_error_is_retried_and_then_forgotten(kinesis_mapping: MappingTrials) -> None:
+def test_transient_error_is_retried_without_an_on_failure_message(
+    kinesis_mapping: MappingTrials,
+) -> None:
     trial = kinesis_mapping(first_time(RuntimeError("for now")), maximum_retry_attempts=3)
     trial.put("a")
     trial.settle()

@@ -35,7 +35,7 @@ def test_a_standard_mapping_polls_once_a_second(kinesis_mapping: MappingTrials) 
     assert calls(trial, "GetRecords.Success") == pytest.approx([float(i) for i in range(11)])
 
 
-def test_it_goes_on_at_once_while_there_is_more_within_the_shards_5_calls(
+def test_standard_mapping_polls_five_times_a_second_during_a_backlog(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(succeed, batch_size=10_000, start_now=False)
@@ -51,7 +51,7 @@ def test_it_goes_on_at_once_while_there_is_more_within_the_shards_5_calls(
     assert len(trial.given()) == 6_000
 
 
-def test_its_polls_count_against_the_shards_shared_calls(
+def test_standard_mapping_polls_count_as_shared_get_records_calls(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(succeed)
@@ -80,7 +80,9 @@ def test_an_efo_mapping_subscribes_again_after_five_minutes_and_loses_nothing(
     assert calls(trial, "SubscribeToShard.Success") == pytest.approx([0, 300, 600])
 
 
-def test_an_idle_efo_mapping_goes_on_where_it_was(kinesis_mapping: MappingTrials) -> None:
+def test_idle_efo_mapping_resubscribes_at_its_previous_position(
+    kinesis_mapping: MappingTrials,
+) -> None:
     trial = kinesis_mapping(succeed, source="efo", starting_position="LATEST")
     trial.put("before")
     trial.run(298)
@@ -91,7 +93,7 @@ def test_an_idle_efo_mapping_goes_on_where_it_was(kinesis_mapping: MappingTrials
     assert trial.given() == ["before", "at the end", "after"]
 
 
-def test_another_subscription_takes_over_and_is_taken_over_in_turn(
+def test_efo_mapping_resubscribes_after_another_client_takes_over(
     kinesis_mapping: MappingTrials,
 ) -> None:
     trial = kinesis_mapping(succeed, source="efo")

@@ -16,7 +16,9 @@ def failing(identifier):
 
 
 @pytest.mark.parametrize(("choice", "discarded"), [("fail-batch", 1), ("ignore", 0)])
-def test_unknown_identifier(kinesis_mapping, choice, discarded):
+def test_unknown_identifier_switch_decides_whether_the_batch_fails(
+    kinesis_mapping, choice, discarded
+):
     switches = Undocumented(unknown_identifier=choice)
     trial = kinesis_mapping(lambda *_: failing("1"), undocumented=switches, **ONE_RETRY)
     trial.put("a", "key")
@@ -32,7 +34,9 @@ def test_unknown_identifier(kinesis_mapping, choice, discarded):
         (Undocumented(progress_restarts_retries=False, partial_split_is_free=True), 5),
     ],
 )
-def test_whether_progress_uses_a_retry(kinesis_mapping, switches, invocations):
+def test_switches_decide_whether_partial_progress_consumes_a_retry(
+    kinesis_mapping, switches, invocations
+):
     def one_at_a_time(event, context):
         rest = event["Records"][1:]
         return failing(rest[0]["kinesis"]["sequenceNumber"]) if rest else None
@@ -44,7 +48,9 @@ def test_whether_progress_uses_a_retry(kinesis_mapping, switches, invocations):
 
 
 @pytest.mark.parametrize(("whole", "discarded"), [(False, 1), (True, 2)])
-def test_age_takes_whole_batch(kinesis_mapping, whole, discarded):
+def test_age_takes_whole_batch_switch_decides_how_many_records_are_discarded(
+    kinesis_mapping, whole, discarded
+):
     switches = Undocumented(age_takes_whole_batch=whole)
     trial = kinesis_mapping(lambda *_: None, undocumented=switches, maximum_record_age_s=60)
     trial.stop()

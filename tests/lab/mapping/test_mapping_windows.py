@@ -48,7 +48,9 @@ def test_state_is_carried_through_a_window_and_starts_anew_in_the_next(
     assert second_window.event["state"] == {}
 
 
-def test_the_members_of_a_window_event(kinesis_mapping: MappingTrials, source: str) -> None:
+def test_window_event_has_the_tumbling_window_fields(
+    kinesis_mapping: MappingTrials, source: str
+) -> None:
     trial = kinesis_mapping(summing, source=source, tumbling_window_s=120)
     trial.put("5")
     trial.settle()
@@ -80,7 +82,7 @@ def test_a_batch_never_spans_two_windows(kinesis_mapping: MappingTrials) -> None
 
 
 @pytest.mark.parametrize("answer", [None, {}, {"state": None}, {"state": "text"}], ids=str)
-def test_an_answer_without_state_is_a_failed_invocation(
+def test_response_without_state_is_a_failed_invocation(
     kinesis_mapping: MappingTrials, answer: Any
 ) -> None:
     trial = kinesis_mapping(
@@ -92,7 +94,7 @@ def test_an_answer_without_state_is_a_failed_invocation(
     assert len(trial.on_failure) == 1
 
 
-def test_nothing_goes_on_until_the_last_invocation_of_a_window_succeeds(
+def test_shard_waits_until_the_final_invocation_of_a_window_succeeds(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     failures = 3
@@ -145,7 +147,7 @@ def with_a_refused_end(kinesis_mapping: MappingTrials, source: str) -> MappingTr
     return trial
 
 
-def test_the_last_invocation_of_a_window_is_tried_again_when_it_was_refused(
+def test_throttled_final_invocation_of_a_window_is_retried(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     """No retry is used up, and the next windows' records wait however long it takes."""
@@ -170,7 +172,7 @@ def test_the_last_invocation_of_a_window_is_tried_again_when_it_was_refused(
     assert trial.on_failure == []
 
 
-def test_a_refused_last_invocation_is_still_owed_after_a_restart(
+def test_throttled_final_invocation_is_retried_after_a_restart(
     kinesis_mapping: MappingTrials, source: str
 ) -> None:
     trial = with_a_refused_end(kinesis_mapping, source)
@@ -180,7 +182,7 @@ def test_a_refused_last_invocation_is_still_owed_after_a_restart(
     assert told(trial, 0)[2:] == [("final", {"total": 3}), ("4", {}), ("final", {"total": 4})]
 
 
-def test_a_state_over_1_mb_ends_the_window_early_and_it_goes_on_afresh(
+def test_state_over_1_mb_ends_the_window_early_and_is_reset(
     kinesis_mapping: MappingTrials,
 ) -> None:
     def handler(event: Event, _context: Any) -> Event:
@@ -195,7 +197,7 @@ def test_a_state_over_1_mb_ends_the_window_early_and_it_goes_on_afresh(
     ] == [(0, False), (700_000, False), (1_400_000, True), (0, False)]
 
 
-def test_state_and_partial_responses_together(kinesis_mapping: MappingTrials) -> None:
+def test_state_of_a_partial_response_is_passed_to_the_retry(kinesis_mapping: MappingTrials) -> None:
     """The handled part's state is kept; the rest comes again with it."""
 
     def handler(event: Event, context: Any) -> Event:

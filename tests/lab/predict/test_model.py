@@ -46,7 +46,7 @@ def throttled(run: ShardRun) -> float:
     return sum(run.per_minute(each.refused_ms) for each in run.readings)
 
 
-def test_a_seed_gives_the_same_bytes_and_another_others() -> None:
+def test_simulation_output_is_determined_by_the_seed() -> None:
     def everything(seed: int) -> bytes:
         run = simulate_shard(LOAD, [*pollers(3), STANDARD, EFO, SUBSCRIBE], H1, seed)
         return b"".join(each.done_ms.tobytes() for each in run.readings)
@@ -91,7 +91,7 @@ def test_a_standard_mappings_wait_is_the_residual_of_its_interval() -> None:
     assert waited.mean() == pytest.approx(expected, rel=0.02)
 
 
-def test_one_standard_mapping_is_never_refused_and_several_share() -> None:
+def test_one_standard_mapping_is_never_throttled_but_many_share_the_read_limit() -> None:
     alone = simulate_shard(LOAD, [STANDARD, *pollers(3)], H1, 1)
     assert len(alone.readings[0].refused_ms) == 0
     crowd = [Reader(label=f"m{n}", kind="lambda-standard") for n in range(12)]
@@ -100,7 +100,7 @@ def test_one_standard_mapping_is_never_refused_and_several_share() -> None:
     assert succeeded(shared) <= 301
 
 
-def test_bytes_hold_up_readers_that_together_want_more_than_2_mib_a_second() -> None:
+def test_readers_fall_behind_when_their_total_exceeds_2_mib_per_second() -> None:
     """3 readers of 0.9 MiB/s each: the third of a share is all that one gets."""
     load = ShardLoad(rate_per_s=9, seconds=60, record_bytes=1024 * 1024 // 10, producer="many")
     run, few = (simulate_shard(load, pollers(count, 600), H0, 1) for count in (3, 2))
@@ -108,7 +108,7 @@ def test_bytes_hold_up_readers_that_together_want_more_than_2_mib_a_second() -> 
     assert max(each.received_ms.max() for each in few.readings) < 63_000
 
 
-def test_an_answer_has_at_most_ten_thousand_records() -> None:
+def test_get_records_returns_at_most_ten_thousand_records() -> None:
     load = ShardLoad(rate_per_s=20_000, seconds=3, record_bytes=1, producer="many")
     run = simulate_shard(load, pollers(1, 1000), H0, 1)
     sizes = np.unique(run.readings[0].received_ms, return_counts=True)[1]
@@ -135,7 +135,7 @@ def test_latency_by_pollers_is_that_of_the_feasibility_study(
 # --- functions --------------------------------------------------------------------------------
 
 
-def test_fan_out_does_not_care_who_else_reads_and_invokes_five_times_as_often() -> None:
+def test_fan_out_is_unaffected_by_other_readers_and_invokes_five_times_as_often() -> None:
     alone = simulate_shard(LOAD, [EFO], H0, 8).readings[0]
     crowded = simulate_shard(LOAD, [EFO, *pollers(10), STANDARD], H0, 8).readings
     assert np.array_equal(alone.received_ms, crowded[0].received_ms)
@@ -189,7 +189,7 @@ def test_constants_are_those_of_the_installed_botocore() -> None:
 
 
 @pytest.mark.parametrize("refusals", [0.1, 0.5, 0.7, 0.95])
-def test_every_decision_is_botocores(refusals: float) -> None:
+def test_retry_model_makes_the_same_decisions_as_botocore(refusals: float) -> None:
     """2,000 calls with a given share of throttles: same pauses, same surfacing, same quota."""
     ours = RetryingClient(RetryRules(), Random(7).random)
     theirs = BotocoreRetries(RetryRules().max_attempts, Random(7).random)

@@ -30,7 +30,7 @@ Said = pytest.CaptureFixture[str]
 # --- validation -------------------------------------------------------------------------------
 
 
-def test_every_bound_holds(capsys: Said) -> None:
+def test_validate_passes_every_check(capsys: Said) -> None:
     assert main(["validate", "--seeds", "10"]) == 0
     text = capsys.readouterr().out
     assert text.endswith("All 46 checks passed.\n")
@@ -49,7 +49,7 @@ def test_a_wrong_model_misses_its_bounds(capsys: Said, monkeypatch: pytest.Monke
     assert {cell["label"] for cell in found["cells"] if not cell["holds"]} >= {"all readers"}
 
 
-def test_the_model_and_the_products_own_code_find_the_same() -> None:
+def test_model_and_simulated_run_give_matching_figures() -> None:
     """Two programs of one mechanism; the retry quota drains in the seventh minute."""
     chosen = experiment_file.load(experiment_file.find("round-2"))
     with Progress("round-2") as progress:
@@ -105,7 +105,7 @@ def options(question: Question) -> dict[str, Option]:
     return {each.name.split(", ", 1)[-1].split(" every")[0]: each for each in found.options}
 
 
-def test_one_screen_with_latency_cost_and_what_rules_an_option_out(capsys: Said) -> None:
+def test_plan_shows_the_recommendation_cost_and_exclusions_on_one_screen(capsys: Said) -> None:
     assert main(["plan", "--rate", "5", "--consumers", "3", "--p99-ms", "500"]) == 0
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 100
@@ -136,7 +136,7 @@ def test_one_screen_with_latency_cost_and_what_rules_an_option_out(capsys: Said)
         ),
     ],
 )
-def test_the_cheapest_that_does_what_was_asked(
+def test_plan_recommends_the_cheapest_option_that_meets_the_requirements(
     asked: dict[str, object], choice: str | None, mode: str | None
 ) -> None:
     question = Question(**({"rate_per_s": 5.0} | asked))  # type: ignore[arg-type]
@@ -179,7 +179,9 @@ def test_costs_are_those_of_the_price_list() -> None:
         ),
     ],
 )
-def test_what_cannot_work_says_why(asked: dict[str, object], option: str, says: str) -> None:
+def test_ruled_out_option_states_the_reason(
+    asked: dict[str, object], option: str, says: str
+) -> None:
     found = options(Question(**({"rate_per_s": 5.0} | asked)))  # type: ignore[arg-type]
     assert says in found[option].ruled_out[0]
 
@@ -192,7 +194,7 @@ def test_what_cannot_work_says_why(asked: dict[str, object], option: str, says: 
         (["--rate", "5000", "--keys", "2"], "spread the load over more keys"),
     ],
 )
-def test_what_is_not_allowed_is_said(arguments: list[str], says: str, capsys: Said) -> None:
+def test_invalid_plan_arguments_are_rejected(arguments: list[str], says: str, capsys: Said) -> None:
     assert main(["plan", *arguments]) == 2
     assert says in capsys.readouterr().err
 
@@ -212,7 +214,7 @@ def test_retention_without_a_price_is_not_counted_as_free():
 SMALL = "[regions.here]\nas_of = 2026-01-02\n[regions.here.prices]\nshard_hour = 100\n"
 
 
-def test_a_price_table_of_ones_own(tmp_path: Path, capsys: Said) -> None:
+def test_plan_uses_a_custom_price_table(tmp_path: Path, capsys: Said) -> None:
     file = tmp_path / "prices.toml"
     file.write_text(SMALL, encoding="utf-8")
     arguments = ["plan", "--rate", "5", "--region", "here", "--prices", str(file), "--json"]
@@ -232,7 +234,7 @@ def test_a_price_table_of_ones_own(tmp_path: Path, capsys: Said) -> None:
         (SMALL.replace("= 100", '= "1"'), "must be a valid number, got '1'"),
     ],
 )
-def test_what_is_wrong_with_a_table_is_said(
+def test_invalid_price_table_is_reported_with_its_path(
     text: str, says: str, tmp_path: Path, capsys: Said
 ) -> None:
     file = tmp_path / "prices.toml"

@@ -97,7 +97,7 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Page]:
         ("drawn_dashboard", 2),
     ],
 )
-def test_a_page_is_whole_at_every_width_and_in_both_modes(
+def test_page_renders_completely_at_every_width_and_in_both_color_schemes(
     browser: Page,
     page: str,
     plots: int,
@@ -134,7 +134,7 @@ def test_a_laptop_shows_both_pictures_without_scrolling(browser, report):
         assert browser.evaluate(f"{plot}.top + {plot}.height / 2 < innerHeight")
 
 
-def test_the_mode_of_the_reader_sets_the_colours(browser: Page, report: Path) -> None:
+def test_page_colors_follow_the_browsers_color_scheme(browser: Page, report: Path) -> None:
     seen = {}
     for scheme in SCHEMES:
         browser.open(report, width=1440, scheme=scheme)

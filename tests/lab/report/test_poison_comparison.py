@@ -27,7 +27,7 @@ def handled(index: int, key: str, delay_s: float, **counts: int) -> HandledRecor
     return HandledRecord(index, key, float(index), index + delay_s, **numbers)
 
 
-def test_figures_of_a_run_by_hand() -> None:
+def test_policy_figures_match_a_hand_computed_run() -> None:
     run = PoisonRun(
         policy="park",
         seed=1,
@@ -61,7 +61,9 @@ def small() -> PoisonFigures:
     return poison_figures(setting, seed=3)
 
 
-def test_parking_costs_the_poison_key_alone_and_the_others_cost_all(small: PoisonFigures) -> None:
+def test_parking_delays_only_the_bad_key_while_blocking_policies_delay_most_keys(
+    small: PoisonFigures,
+) -> None:
     assert [each.policy for each in small.policies] == list(get_args(Policy))
     none, park, stop, powertools, remedy = small.policies
     assert (none.held_up, park.held_up) == (0, 1)
@@ -74,7 +76,9 @@ def test_parking_costs_the_poison_key_alone_and_the_others_cost_all(small: Poiso
     assert min(remedy.given_up, remedy.inversions, remedy.repeated, powertools.repeated) > 0
 
 
-def test_a_comparison_comes_back_as_it_was(small: PoisonFigures, tmp_path: Path) -> None:
+def test_comparison_is_unchanged_after_writing_and_reading(
+    small: PoisonFigures, tmp_path: Path
+) -> None:
     write_poison(tmp_path, small)
     assert read_poison(tmp_path) == small
 

@@ -48,7 +48,7 @@ def with_metrics(*data: tuple[str, float, float, dict[str, str]], **changes: Any
     return figures(Run(consumers, [], per_minute(rows, START_MS)))
 
 
-def test_percentiles_are_of_every_record_once_beside_the_published_ones() -> None:
+def test_percentiles_count_each_record_once_and_include_the_published_values() -> None:
     samples = [sample(seq, latency_ms=10.0 * (seq + 1)) for seq in range(10)]
     found = one([*samples, sample(9, latency_ms=9999)])
     values = {name: each.value for name, each in found.latency.items()}
@@ -67,7 +67,7 @@ def test_percentiles_are_of_every_record_once_beside_the_published_ones() -> Non
         ({"sequence_number": None}, 0, 1),
     ],
 )
-def test_a_repetition_is_told_from_a_second_copy(
+def test_duplicate_delivery_is_distinguished_from_a_record_sent_twice(
     again: dict[str, Any], duplicates: int, second_copies: int
 ) -> None:
     found = one([sample(0), sample(1), sample(1, **again)], sent=4)
@@ -75,7 +75,7 @@ def test_a_repetition_is_told_from_a_second_copy(
     assert found.missing.value == 2
 
 
-def test_counts_have_a_ratio_only_to_a_whole_run_of_the_same_length() -> None:
+def test_counts_are_compared_only_for_a_complete_run_of_the_published_length() -> None:
     assert one([sample(0)]).received.ratio == 1 / 3000
     assert one([sample(0)], seconds=30.0).received.ratio is None
     assert one([sample(0)], complete=False).received.ratio is None
@@ -83,7 +83,7 @@ def test_counts_have_a_ratio_only_to_a_whole_run_of_the_same_length() -> None:
     assert one([sample(0), sample(1)], sent=1).missing.value == 0
 
 
-def test_the_first_record_stands_apart_from_the_way_of_the_others() -> None:
+def test_first_record_is_reported_separately_from_the_send_latencies() -> None:
     slow = sample(0, sent_ms=sample(0).sent_ms - 8000)
     found = figures(run([slow, sample(1), sample(2, latency_ms=200)], published_round="1"))
     assert found.first_send_to_arrival.value == 8050
@@ -100,7 +100,7 @@ def test_the_first_record_stands_apart_from_the_way_of_the_others() -> None:
     )
 
 
-def test_batches_are_shares_of_the_records() -> None:
+def test_batch_sizes_are_reported_as_shares_of_the_records() -> None:
     samples = [sample(seq, batch=5, label="lambda-standard") for seq in range(5)]
     found = one([*samples, sample(5, batch=1, label="lambda-standard")], STANDARD)
     assert {size: each.value for size, each in found.batches.items()} == {1: 1 / 6, 5: 5 / 6}
@@ -108,7 +108,7 @@ def test_batches_are_shares_of_the_records() -> None:
     assert (found.largest_batch.value, found.largest_batch.published) == (5, 17)
 
 
-def test_a_silent_consumer_has_figures_of_nothing() -> None:
+def test_consumer_without_records_has_no_latency_figures() -> None:
     found = one([])
     assert (found.received.value, found.missing.value) == (0, 10)
     assert {each.value for each in found.latency.values()} == {None}
@@ -124,13 +124,13 @@ def test_a_silent_consumer_has_figures_of_nothing() -> None:
         ("simulated", None, False, "local"),
     ],
 )
-def test_every_figure_says_where_it_comes_from(
+def test_basis_of_a_figure_depends_on_the_target_and_the_delays(
     target: Any, delays: str | None, drawn: bool, expected: str
 ) -> None:
     assert basis_of(record(target=target, environment={"delays": delays}), drawn=drawn) == expected
 
 
-def test_drawn_delays_are_calibrated_and_the_rest_is_predicted() -> None:
+def test_only_figures_from_sampled_delays_are_marked_as_calibrated() -> None:
     bases = {
         each.kind: {
             name
@@ -149,7 +149,7 @@ def test_drawn_delays_are_calibrated_and_the_rest_is_predicted() -> None:
 # --- metrics ----------------------------------------------------------------------------------
 
 
-def test_whole_minutes_stand_beside_the_published_range() -> None:
+def test_mean_of_complete_minutes_is_compared_with_the_published_range() -> None:
     found = with_metrics(
         *((THROTTLES, 60 * minute, count, {}) for minute, count in enumerate([10, 20, 99])),
         ("GetRecords.Success", 1, 50, {"StreamName": "another"}),
@@ -172,7 +172,7 @@ def test_the_counts_of_a_run_under_a_minute_are_scaled_up() -> None:
     assert figures(run([])).minutes == ()
 
 
-def test_subscriptions_by_minute() -> None:
+def test_subscription_metrics_are_summarized_by_minute() -> None:
     where = {"StreamName": "order-events", "ConsumerName": "registered-efo"}
     found = with_metrics(
         ("SubscribeToShard.Success", 0, 1, where),
@@ -185,7 +185,7 @@ def test_subscriptions_by_minute() -> None:
     assert (only.refused.value, only.refused.published, only.behind_ms.value) == (2, 0, 340)
 
 
-def test_looks_at_a_long_running_consumer() -> None:
+def test_worker_gauges_are_sorted_by_time_and_summarized() -> None:
     looks = [
         Gauge(label=label, at_ms=at_ms, channel_depth=depth, lag_ms=lag_ms, unsettled=depth + 1)
         for label, at_ms, depth, lag_ms in (
@@ -206,7 +206,7 @@ def test_looks_at_a_long_running_consumer() -> None:
 # --- words ------------------------------------------------------------------------------------
 
 
-def test_the_finding_sets_the_fastest_reader_beside_the_slowest() -> None:
+def test_finding_compares_the_fastest_consumer_with_the_slowest() -> None:
     samples = [*many(10, FAN_OUT, 68.3), *many(10, STANDARD, 525), *many(10, POLLER, 161)]
     assert finding([figures(run(samples, STANDARD, FAN_OUT, POLLER))]) == (
         "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling"
@@ -225,7 +225,7 @@ def test_the_finding_compares_the_lambda_mappings_of_the_first_round():
     )
 
 
-def test_whether_everything_came_once_is_said() -> None:
+def test_delivery_summary_reports_missing_and_duplicate_records() -> None:
     assert (
         delivery([figures(run(many(10)))])
         == "In the latency run, every consumer received every record exactly once."
@@ -255,7 +255,7 @@ def test_whether_everything_came_once_is_said() -> None:
         ),
     ],
 )
-def test_what_to_know_beside_the_figures(
+def test_notes_report_the_caveats_of_a_run(
     samples: list[Sample], changes: dict[str, Any], says: str
 ) -> None:
     throttled = Datum("AWS", THROTTLES, STREAM, 90.0, START_MS)
@@ -265,7 +265,7 @@ def test_what_to_know_beside_the_figures(
     assert notes(figures(Run(record(), many(), per_minute([throttled], START_MS)))) == ()
 
 
-def test_numbers_as_people_write_them() -> None:
+def test_numbers_and_durations_are_formatted_for_display() -> None:
     assert [ms_text(value) for value in (1364.72, -0.04, -7.5, None)] == [
         "1,364.7",
         "0.0",

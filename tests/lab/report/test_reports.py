@@ -80,7 +80,7 @@ def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().out
 
 
-def test_the_page_is_the_committed_one(page: str) -> None:
+def test_page_matches_its_snapshot(page: str) -> None:
     shown = re.sub(r'(class="plot">).*?</svg>', r"\1</svg>", page, flags=re.DOTALL)
     shown = re.sub(
         r'(<section id="poison[^"]*").*?</section>', r"\1></section>", shown, flags=re.DOTALL
@@ -228,7 +228,7 @@ def test_no_folder_and_two_comparisons_are_errors(folders: list[str]) -> None:
 
 
 @pytest.mark.parametrize("committed", [True, False])
-def test_the_picture_of_a_readme_stands_alone_in_light_and_dark(committed: bool) -> None:
+def test_readme_image_is_a_self_contained_svg_with_a_dark_mode(committed: bool) -> None:
     readme = Path(__file__).parents[3] / "docs" / "images" / "poison.svg"
     text = readme.read_text("utf-8") if committed else poison_picture(poison_by_hand())
     root = ElementTree.fromstring(text)

@@ -199,7 +199,7 @@ def test_a_failure_of_the_cdk_itself_says_nothing_about_the_assumptions(account)
     assert_untouched()
 
 
-def test_what_remains_is_listed_with_its_command(account, capsys):
+def test_leftover_resources_are_listed_with_their_cleanup_commands(account, capsys):
     def leave(stack, evidence):
         account.name = stack.name
         boto3.client("logs").create_log_group(logGroupName=f"/aws/lambda/{stack.name}-Park")
@@ -367,7 +367,7 @@ def test_an_interrupt_ends_the_cdk_and_its_children(tmp_path):
         "AROAXYKJ4Q5EXAMPLE123:session",
     ],
 )
-def test_no_account_can_be_identified(text):
+def test_redaction_removes_account_and_role_ids(text):
     assert not any(each in redacted(text, ACCOUNT) for each in (ACCOUNT, "210987654321", "AROAX"))
 
 

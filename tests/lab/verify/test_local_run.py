@@ -31,7 +31,7 @@ def observed(folder):
     return run(folder, template=replace(template, functions=functions))
 
 
-def test_everything_that_the_local_stack_can_show_holds(observed):
+def test_every_locally_checkable_assumption_passes(observed):
     findings = [each for assumption in ASSUMPTIONS for each in assumption.findings(observed)]
     others = {each.observed for each in findings if not each.holds}
     assert others == {ONLY_AWS, ONLY_FULL}, report("", observed, [], "")

@@ -111,7 +111,7 @@ def test_any_response_is_valid_when_all_records_are_settled(response, caplog):
 
 
 @pytest.mark.parametrize("is_retry", [False, True])
-def test_only_the_same_handler_makes_up_for_an_earlier_call(is_retry):
+def test_only_a_retry_by_the_same_handler_settles_an_earlier_failure(is_retry):
     processor, divisors = KeyedBatchProcessor(), [1, 1, 0]
 
     def flaky(record):

@@ -51,19 +51,19 @@ def invoke(app, handler=divide):
     app.function(handler)(event_from([("a", 1)]), Context())
 
 
-def test_a_processor_for_each_invocation_is_one_warning_in_lambda(in_lambda, caplog):
+def test_a_new_processor_per_invocation_logs_one_warning_in_lambda(in_lambda, caplog):
     for _ in range(4):
         invoke(Deployment())
     assert ["outside the function" in each for each in caplog.messages] == [True]
 
 
-def test_a_processor_for_each_test_is_no_warning(caplog):
+def test_a_new_processor_per_invocation_logs_no_warning_outside_lambda(caplog):
     for _ in range(2):
         invoke(Deployment())
     assert caplog.messages == []
 
 
-def test_processors_that_are_kept_are_no_warning(in_lambda, caplog):
+def test_reused_processors_log_no_warning(in_lambda, caplog):
     at_import = [Deployment(), Deployment()]
     for app in at_import * 2:
         invoke(app)

@@ -47,7 +47,7 @@ def failing_on(*numbers: int) -> Any:
     return handler
 
 
-def test_a_model_of_the_whole_record_is_what_handlers_get() -> None:
+def test_handlers_receive_the_parsed_model_if_it_describes_the_whole_record() -> None:
     seen = []
 
     def handler(record: OrderRecord) -> None:
@@ -64,13 +64,13 @@ def test_a_model_of_the_whole_record_is_what_handlers_get() -> None:
     )
 
 
-def test_what_is_no_model_is_refused_at_once() -> None:
+def test_a_model_that_is_not_a_class_is_rejected_by_the_constructor() -> None:
     wrong: Any = Order.model_validate
     with pytest.raises(SettingsError, match="must be a Pydantic model class"):
         KeyedBatchProcessor(model=wrong)
 
 
-def test_a_record_has_the_names_of_powertools() -> None:
+def test_a_record_has_the_attributes_of_a_powertools_record() -> None:
     raw = entry(0, "alice", arn=CONSUMER_ARN)
     found = []
 
@@ -82,7 +82,7 @@ def test_a_record_has_the_names_of_powertools() -> None:
     assert found == [(raw["eventID"], CONSUMER_ARN, "eu-west-1"), (raw, raw["kinesis"], 5)]
 
 
-def test_the_lists_of_a_processor_say_what_became_of_each_record() -> None:
+def test_the_processor_lists_the_successes_and_failures_of_the_last_batch() -> None:
     processor = KeyedBatchProcessor(on_failure=FailurePolicy.drop())
     assert processor.fail_messages == []
     event = event_of("abc")
@@ -105,7 +105,7 @@ def test_process_returns_what_handlers_returned(workers: int) -> None:
     assert len(processed) == 2
 
 
-def test_a_subclass_is_told_of_each_record() -> None:
+def test_the_hooks_of_a_subclass_are_called_for_each_record() -> None:
     class Telling(KeyedBatchProcessor):
         def __init__(self) -> None:
             super().__init__(on_failure=FailurePolicy.drop())
@@ -125,19 +125,19 @@ def test_a_subclass_is_told_of_each_record() -> None:
 
 
 @pytest.mark.parametrize("context", [MagicMock(), object(), Context()])
-def test_any_context_will_do(context: Any) -> None:
+def test_any_object_is_accepted_as_the_lambda_context(context: Any) -> None:
     processor = KeyedBatchProcessor()
     assert reported(run(processor, event_of("abc"), failing_on(), context)) is None
     assert processor.outcome.handled == 3
 
 
 @pytest.mark.parametrize("wrong", ["park", FailurePolicy.park, {Exception: "stop"}, {}, 5])
-def test_a_policy_that_is_none_is_refused_with_what_is_allowed(wrong: Any) -> None:
+def test_an_invalid_failure_policy_is_rejected_with_the_allowed_values(wrong: Any) -> None:
     with pytest.raises(SettingsError, match=r"FailurePolicy\.stop\(\)|no default"):
         KeyedBatchProcessor(on_failure=wrong)
 
 
 @pytest.mark.parametrize("wrong", [None, "order-parking"])
-def test_park_needs_a_lot(wrong: Any) -> None:
+def test_the_park_policy_requires_a_parking_lot(wrong: Any) -> None:
     with pytest.raises(SettingsError, match=r"must be a ParkingLot"):
         FailurePolicy.park(wrong)

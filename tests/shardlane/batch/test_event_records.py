@@ -11,7 +11,7 @@ from tests.support.entries import entry, sequence
 from tests.support.packed import MAGIC, packed
 
 
-def test_keeps_the_events_order() -> None:
+def test_records_keep_the_order_of_the_event() -> None:
     batch = EventRecords([entry(0, "a", b"1"), entry(1, "b", b"2")])
     assert len(batch.keys) == 2
     assert batch.keys == ["a", "b"]
@@ -38,7 +38,7 @@ def test_a_payload_that_starts_with_the_magic_stays_plain() -> None:
     assert batch.record(0).data.startswith(MAGIC)
 
 
-def test_damage_waits_for_the_record_that_has_it() -> None:
+def test_invalid_base64_raises_only_when_the_data_of_its_record_is_read() -> None:
     batch = EventRecords(
         [entry(0) | {"kinesis": entry(0)["kinesis"] | {"data": "84maw@@@"}}, entry(1, "b", b"fine")]
     )
@@ -48,7 +48,7 @@ def test_damage_waits_for_the_record_that_has_it() -> None:
 
 
 @pytest.mark.parametrize("key", [None, 5])
-def test_a_record_without_a_key_stands_for_itself(key: object) -> None:
+def test_each_record_without_a_partition_key_gets_its_own_order_key(key: object) -> None:
     records = EventRecords([entry(place, partitionKey=key) for place in (0, 1)])
     assert records.record(0).partition_key is None
     assert len(set(records.keys)) == 2
@@ -69,12 +69,12 @@ def test_a_record_without_a_key_stands_for_itself(key: object) -> None:
         ({"eventSource": "aws:sqs", "body": "x"}, r"Records\[1\] comes from 'aws:sqs'"),
     ],
 )
-def test_an_entry_that_could_not_be_reported_is_refused(broken: Any, message: str) -> None:
+def test_an_entry_without_a_valid_sequence_number_is_rejected(broken: Any, message: str) -> None:
     with pytest.raises(BadEvent, match=message):
         EventRecords([entry(0), broken])
 
 
-def test_an_aggregate_that_a_mapping_gave_up_is_unpacked_when_it_is_sent_once_more() -> None:
+def test_an_aggregate_that_is_resent_after_the_mapping_discarded_it_is_unpacked() -> None:
     """Else the handler would take the packed bytes for a record, and what is in them be lost."""
     batch = EventRecords([labelled(entry(0, "outer", packed([("x", b"1"), ("y", b"2")])))])
     assert batch.keys == ["x", "y"]
@@ -82,7 +82,7 @@ def test_an_aggregate_that_a_mapping_gave_up_is_unpacked_when_it_is_sent_once_mo
 
 
 @pytest.mark.parametrize("ours", [{"redrive": {}}, {"sub_sequence_number": 3}])
-def test_what_was_parked_is_not_unpacked_a_second_time(ours: dict[str, Any]) -> None:
+def test_a_parked_record_is_not_unpacked_a_second_time(ours: dict[str, Any]) -> None:
     aggregate = packed([("x", b"1")])
     batch = EventRecords([entry(0, "a", aggregate) | {"shardlane": ours}])
     assert batch.keys == ["a"]

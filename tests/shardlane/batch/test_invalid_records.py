@@ -46,7 +46,7 @@ def test_the_valid_records_share_one_write(policy, invalid):
     assert app.processor.outcome.failed == len(invalid)
 
 
-def test_later_records_of_a_parked_key_are_not_passed():
+def test_later_records_of_a_parked_key_do_not_reach_the_handler():
     app, writes, position = run(event_with("abcabcabc", {3, 7}))
     assert (writes, position) == ([[0, 1, 2, 4, 5, 8]], None)
     assert app.parked() == {"a": 2, "b": 1}
@@ -90,7 +90,7 @@ def test_data_that_is_not_base64_costs_no_write_without_a_model():
     assert (writes, app.parked()) == ([[0, 1, 3, 4]], {"c": 1})
 
 
-def test_a_model_of_the_whole_record():
+def test_a_record_that_fails_a_whole_record_model_is_parked_without_an_extra_write():
     app, writes = Deployment(model=KinesisDataStreamRecord, bulk_size=10), []
     event = event_with("abcde", ())
     del event["Records"][2]["awsRegion"]
@@ -98,7 +98,7 @@ def test_a_model_of_the_whole_record():
     assert (writes, app.parked()) == ([list("abde")], {"c": 1})
 
 
-def test_a_key_function_changes_nothing():
+def test_valid_records_share_one_write_with_a_key_function():
     app, writes, _ = run(event_with("abcde", {1, 3}), key=lambda record: record.value.n)
     assert (writes, len(app.parked())) == ([[0, 2, 4]], 2)
 

@@ -127,14 +127,14 @@ def test_keys_that_mislead_the_estimate_do_not_make_a_smaller_lot_wait(monkeypat
     assert stream.deliver(stream.environment(), entries) is None
 
 
-def test_a_run_of_ten_passes_in_a_new_process_beside_a_recent_large_lot():
+def test_ten_consecutive_failures_do_not_wait_in_a_new_process_with_a_large_lot():
     stream = Stream().fill(5_000)
     assert stream.deliver(stream.environment(), run_of(10)) is None
     assert stream.deliver(stream.environment(), run_of(11, "other")) == 0
     assert stream.parked == 5_010
 
 
-def test_a_repeated_run_of_ten_is_counted_once(small_limit):
+def test_ten_consecutive_failures_that_are_delivered_again_are_counted_once(small_limit):
     stream = Stream().fill(SMALL_LIMIT)
     stream.call_s, function = 0.4, stream.environment()
     assert len(stream.deliveries(cycle([function]), run_of(10), 0, timeout_s=3)) > 1
@@ -142,7 +142,7 @@ def test_a_repeated_run_of_ten_is_counted_once(small_limit):
     assert stream.parked == SMALL_LIMIT + 10
 
 
-def test_a_run_of_100_passes_after_a_success_or_beside_old_keys():
+def test_100_consecutive_failures_do_not_wait_after_a_success_or_with_old_keys():
     stream = Stream().fill(5_000, age_s=3_601)
     assert stream.deliver(stream.environment(), run_of(100)) is None
     stream, function = (stream := Stream().fill(5_000)), stream.environment()
@@ -275,7 +275,9 @@ def test_groups_of_a_function_that_raises_share_one_wait(small_limit, has_entryp
 @pytest.mark.parametrize(
     ("keys", "call_s", "attempts"), [(100, 3, None), (79, 3, None), (100, 2, 5)]
 )
-def test_a_slow_function_that_raises_keeps_the_bound(small_limit, keys, call_s, attempts):
+def test_a_slow_function_that_raises_parks_its_batch_within_the_retry_limit(
+    small_limit, keys, call_s, attempts
+):
     stream = Stream().fill(SMALL_LIMIT)
     processor, entries = stream.processor(attempts=attempts), run_of(keys)
 
@@ -353,7 +355,7 @@ def test_the_groups_of_one_invocation_count_as_one_delivery(small_limit):
 
 
 @pytest.mark.parametrize("call_s", [0.2, 0.7, 1.2])
-def test_slow_calls_and_a_short_timeout_keep_the_bound(small_limit, call_s):
+def test_slow_calls_with_a_short_timeout_park_the_batch_within_32_deliveries(small_limit, call_s):
     stream = Stream(call_s=call_s).fill(SMALL_LIMIT)
     counts = stream.deliveries(environments(stream, 1), run_of(13), 0, timeout_s=3)
     assert 16 <= max(counts.values()) <= 32
@@ -429,7 +431,7 @@ def test_a_batch_sees_the_keys_that_other_invocations_park_meanwhile():
     assert stream.parked == 50
 
 
-def test_a_share_of_a_large_limit_ends_before_others_can_fill_the_lot():
+def test_max_parked_keys_holds_if_others_fill_the_lot_during_a_batch():
     class Slow(Stream):
         def handle(self, given):
             if given.partition_key == "bad-1":

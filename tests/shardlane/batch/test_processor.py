@@ -57,7 +57,7 @@ def run(
     )
 
 
-def test_a_batch_that_goes_well_reports_nothing() -> None:
+def test_a_successful_batch_reports_no_failures() -> None:
     handler, processor = Script(), KeyedBatchProcessor()
     assert run(processor, event_of("abab"), handler) is None
     assert handler.calls == [0, 1, 2, 3]
@@ -65,7 +65,7 @@ def test_a_batch_that_goes_well_reports_nothing() -> None:
     assert processor.response() == {"batchItemFailures": []}
 
 
-def test_nothing_starts_beyond_a_failure_and_it_is_reported() -> None:
+def test_a_failure_is_reported_and_no_later_record_starts() -> None:
     # With Powertools' processor 2 (of the same key) and 3 would run before 1 is retried.
     handler, processor = Script(1), KeyedBatchProcessor()
     assert run(processor, event_of("aaab"), handler) == 1
@@ -73,12 +73,12 @@ def test_nothing_starts_beyond_a_failure_and_it_is_reported() -> None:
     assert processor.outcome.unsettled == 3
 
 
-def test_a_batch_that_fails_as_a_whole_is_a_normal_response() -> None:
+def test_a_batch_that_fails_entirely_returns_a_response_without_raising() -> None:
     processor = KeyedBatchProcessor()
     assert run(processor, event_of("a"), Script(0)) == 0
 
 
-def test_an_invocation_knows_nothing_of_the_one_before() -> None:
+def test_a_failure_does_not_carry_over_to_the_next_invocation() -> None:
     processor = KeyedBatchProcessor()
     assert run(processor, event_of("ab"), Script(0)) == 0
     handler = Script()
@@ -86,7 +86,7 @@ def test_an_invocation_knows_nothing_of_the_one_before() -> None:
     assert handler.calls == [0, 1]
 
 
-def test_attempts_are_made_in_place_with_backoff() -> None:
+def test_a_record_is_retried_with_backoff_within_the_invocation() -> None:
     clock = SteppedClock()
     processor = KeyedBatchProcessor(
         on_failure=FailurePolicy.stop(attempts=3, backoff=Backoff(first_ms=100)),
@@ -100,7 +100,7 @@ def test_attempts_are_made_in_place_with_backoff() -> None:
     assert processor.outcome.retries == 2
 
 
-def test_attempts_run_out() -> None:
+def test_a_record_is_reported_as_failed_after_its_last_attempt() -> None:
     processor = KeyedBatchProcessor(on_failure=FailurePolicy.stop(attempts=2), clock=SteppedClock())
     handler = Script(1, 1, 1)
     assert run(processor, event_of("aba"), handler) == 1
@@ -127,7 +127,7 @@ def test_park_without_a_lot_is_a_failure() -> None:
     assert run(KeyedBatchProcessor(), event_of("aba"), Script(1, error=Park("later"))) == 1
 
 
-def test_policies_by_exception_class() -> None:
+def test_the_exception_class_selects_the_failure_policy() -> None:
     policies = {Exception: FailurePolicy.stop(), KeyError: FailurePolicy.drop()}
     assert run(KeyedBatchProcessor(on_failure=policies), event_of("ab"), Script(0)) == 0
     assert (
@@ -199,7 +199,7 @@ def test_an_empty_aggregate_is_settled() -> None:
 
 
 @pytest.mark.parametrize("data", ["@@@@", None, 5])
-def test_data_that_is_not_base64_fails_alone_even_if_nobody_looks_at_it(data: object) -> None:
+def test_invalid_base64_fails_its_record_even_if_the_handler_does_not_read_it(data: object) -> None:
     broken = entry(1, "b")
     broken["kinesis"]["data"] = data
     event = {"Records": [entry(0, "a"), broken, entry(2, "c")]}
@@ -237,7 +237,7 @@ def test_an_interrupt_ends_the_invocation() -> None:
         run(KeyedBatchProcessor(), event_of("a"), leave)
 
 
-def test_a_handler_that_leaves_the_process_has_failed() -> None:
+def test_sys_exit_in_a_handler_fails_its_record() -> None:
     """Else one record ends the process at every start."""
 
     def leave(record: Record) -> None:
@@ -250,7 +250,7 @@ def test_a_handler_that_leaves_the_process_has_failed() -> None:
     )
 
 
-def test_a_signal_that_ends_the_process_is_no_failure() -> None:
+def test_sys_exit_in_a_signal_handler_propagates_to_the_caller() -> None:
     """It interrupts whatever runs, a handler too."""
 
     def end(*_: object) -> None:
@@ -273,12 +273,12 @@ def test_an_event_of_another_service_is_refused() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"workers": 0}, {"workers": 257}, {"workers": "2"}, {"margin_ms": -1}]
 )
-def test_settings_are_checked_at_once(wrong: dict[str, Any]) -> None:
+def test_invalid_settings_are_rejected_by_the_constructor(wrong: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=r"must be .* got"):
         KeyedBatchProcessor(**wrong)
 
 
-def test_an_outcome_before_a_batch_is_an_error() -> None:
+def test_response_raises_before_a_batch_has_been_processed() -> None:
     with pytest.raises(ShardlaneError, match="no batch"):
         KeyedBatchProcessor().response()
     with pytest.raises(ShardlaneError, match="call process"):
@@ -316,7 +316,9 @@ def test_a_batch_that_goes_well_logs_nothing(caplog: pytest.LogCaptureFixture) -
     assert caplog.records == []
 
 
-def test_a_batch_that_ran_out_of_time_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_batch_that_runs_out_of_time_logs_the_number_of_remaining_records(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with caplog.at_level(logging.INFO):
         run(KeyedBatchProcessor(), event_of("ab"), Script(), Context(left_ms=0))
     assert caplog.records[0].message == (
@@ -350,7 +352,7 @@ async def yielding_async(record: Record) -> Any:
     ids=["a generator", "an async generator", "something to be awaited"],
 )
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_handler_that_has_not_run_yet_settles_nothing(
+def test_a_handler_that_returns_a_generator_or_a_promise_fails_its_record(
     handler: Callable[..., Any], workers: int
 ) -> None:
     processor = KeyedBatchProcessor(workers=workers)
@@ -359,12 +361,12 @@ def test_a_handler_that_has_not_run_yet_settles_nothing(
 
 
 @pytest.mark.parametrize("value", [0, True, "done", {"a": 1}, [1], (1,), object(), iter([1])])
-def test_what_a_handler_returns_is_not_looked_at(value: object) -> None:
+def test_the_return_value_of_a_handler_does_not_affect_the_response(value: object) -> None:
     assert run(KeyedBatchProcessor(), event_of("ab"), lambda record: value) is None
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_plain_handler_whose_own_loop_was_cancelled_has_failed(workers: int) -> None:
+def test_a_cancelled_error_from_a_plain_handler_fails_its_record(workers: int) -> None:
     def handler(record: Record) -> None:
         raise asyncio.CancelledError
 
@@ -373,7 +375,7 @@ def test_a_plain_handler_whose_own_loop_was_cancelled_has_failed(workers: int) -
     assert processor.outcome.dropped == 2
 
 
-def test_an_error_that_cannot_say_what_it_is_fails_its_record_alone() -> None:
+def test_an_exception_whose_str_raises_fails_only_its_record() -> None:
     class Mute(Exception):
         def __str__(self) -> str:
             raise KeyError("no message")
@@ -384,7 +386,7 @@ def test_an_error_that_cannot_say_what_it_is_fails_its_record_alone() -> None:
     assert processor.outcome.first_failures[0].reason.startswith("Mute: KeyError")
 
 
-def test_a_context_that_does_not_tell_its_time_sets_no_deadline() -> None:
+def test_a_context_without_the_remaining_time_sets_no_deadline() -> None:
     """As the contexts that handlers are tested with."""
     handler = Script()
     assert run(KeyedBatchProcessor(), event_of("aaa"), handler, context=object()) is None

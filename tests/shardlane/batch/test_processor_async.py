@@ -77,7 +77,7 @@ def test_a_failure_is_reported_and_nothing_starts_beyond_it() -> None:
     assert calls.started == [0, 1]
 
 
-def test_attempts_and_backoff() -> None:
+def test_other_keys_run_while_a_failed_record_waits_for_its_retry() -> None:
     calls = Calls(0)
     policy = FailurePolicy.stop(attempts=2, backoff=Backoff(first_ms=1, most_ms=1))
     assert run(KeyedBatchProcessor(workers=2, on_failure=policy), "aab", calls) is None
@@ -145,7 +145,7 @@ def test_the_handler_gets_lambdas_context_if_it_asks_for_it() -> None:
     assert seen == [context]
 
 
-def test_a_partial_of_an_async_function_is_one() -> None:
+def test_a_partial_of_an_async_handler_is_awaited() -> None:
     seen = []
 
     async def handler(record: Record, *, to: str) -> None:
@@ -155,7 +155,7 @@ def test_a_partial_of_an_async_function_is_one() -> None:
     assert seen == ["sink"]
 
 
-def test_powertools_async_function_works_too() -> None:
+def test_async_process_partial_response_reports_the_failed_record() -> None:
     calls = Calls(1)
     processor: Any = KeyedBatchProcessor()
     response = async_process_partial_response(
@@ -165,7 +165,7 @@ def test_powertools_async_function_works_too() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_handler_that_was_cancelled_by_its_own_doing_has_failed(workers: int) -> None:
+def test_a_cancelled_error_from_inside_a_handler_fails_only_its_record(workers: int) -> None:
     """Nobody cancelled its task, so it must not end the worker: the others would wait for ever."""
 
     async def handler(record: Record) -> None:
@@ -203,7 +203,7 @@ def test_each_thread_has_a_loop_of_its_own() -> None:
         assert [each.result() for each in runs] == [None, None]
 
 
-def test_a_thread_that_runs_a_loop_already_is_told_what_to_do() -> None:
+def test_a_call_from_a_running_event_loop_raises_an_error_with_the_remedy() -> None:
     calls = Calls()
 
     async def main() -> int | None:

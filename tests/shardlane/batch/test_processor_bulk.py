@@ -97,7 +97,7 @@ def test_drop_applies_only_to_the_record_that_causes_it():
     assert (table.rows, app.processor.outcome.dropped) == ([0, 2, 3], 1)
 
 
-def test_models_results_and_the_context():
+def test_a_bulk_handler_receives_models_and_the_context_and_returns_results():
     class Row(BaseModel):
         n: int
 

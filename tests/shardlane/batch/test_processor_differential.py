@@ -288,7 +288,7 @@ def test_handlers_of_any_signature_get_their_record():
 
 
 @pytest.mark.parametrize("kind", [BatchProcessor, KeyedBatchProcessor])
-def test_raise_on_entire_batch_failure(kind):
+def test_raise_on_entire_batch_failure_behaves_as_in_powertools(kind):
     processor = kind(EventType.KinesisDataStreams, None, raise_on_entire_batch_failure=True)
     with pytest.raises(BatchProcessingError) as raised:
         process_partial_response(event_of("aa"), partial(read_unless, "a"), processor)

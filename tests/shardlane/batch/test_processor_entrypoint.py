@@ -309,7 +309,7 @@ def test_a_key_is_held_until_its_earlier_records_are_written(reports):
     assert any(key.holder for key in app.store.keys("orders")) == reports
 
 
-def test_parts_that_equal_the_records_of_their_aggregate_in_number_are_still_parts():
+def test_split_parts_are_recognized_even_if_they_are_as_many_as_the_user_records():
     aggregate = packed([("x", b'[["a", 1], ["a", 2]]'), ("x", b"[]")])
     billing = Billing(lambda event: split(deaggregate(event))).park([("outer", aggregate)])
     billing.redrive()

@@ -91,7 +91,7 @@ def test_a_partition_key_parked_before_the_switch_is_not_overtaken():
 @pytest.mark.parametrize(
     ("key", "parked"), [(row_id, {"table#1": 2}), (lambda r: r.value.id, {"table#?": 1})]
 )
-def test_the_key_of_a_record_that_fails_its_model(key, parked):
+def test_a_record_that_fails_its_model_is_parked_under_its_order_key_or_as_unkeyed(key, parked):
     class Change(BaseModel):
         id: int
         n: int

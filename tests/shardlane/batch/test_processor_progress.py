@@ -77,7 +77,7 @@ def test_drop_stops_for_a_broken_handler_and_says_how_to_continue(caplog):
 
 
 @pytest.mark.parametrize("attempts", [1, 3])
-def test_healthy_records_behind_a_burst_of_timeouts_pay_for_parking_it(attempts):
+def test_healthy_records_after_a_burst_of_timeouts_earn_the_credit_to_park_it(attempts):
     app = Deployment(policy=lambda lot: FailurePolicy.park(lot, attempts), draw=lambda: 0.5)
     handled = []
 

@@ -56,7 +56,7 @@ def test_the_first_error_and_the_traceback_are_logged_and_stored(error_messages,
 @pytest.mark.parametrize(
     ("name", "value"), [("outage", False), ("quarantined", 1), ("oldest_quarantine_ms", 1_000_000)]
 )
-def test_deprecated_outcome_fields(name, value):
+def test_deprecated_outcome_fields_work_with_a_warning(name, value):
     app = Deployment()
     for _ in range(2):
         app.function(lambda record: 1 / 0)(event_of("a"), Context())
@@ -64,7 +64,7 @@ def test_deprecated_outcome_fields(name, value):
         assert getattr(app.processor.outcome, name) == value
 
 
-def test_an_early_ending_is_a_warning_once_a_minute(caplog):
+def test_running_out_of_time_logs_a_warning_once_a_minute(caplog):
     app, levels = Deployment(), []
     function = app.function(lambda record: app.clock.sleep_s(28))
     for wait_s in (0, 31, 0):  # The batches end after 28, 87 and 115 seconds.
@@ -78,7 +78,7 @@ def test_an_early_ending_is_a_warning_once_a_minute(caplog):
     }
 
 
-def test_records_behind_an_earlier_failure_are_no_warning_about_time(caplog):
+def test_records_behind_an_earlier_failure_log_no_warning_about_time(caplog):
     processor = KeyedBatchProcessor(on_failure=FailurePolicy.stop(attempts=1))
 
     def fail(record):
@@ -104,7 +104,9 @@ def test_records_behind_an_earlier_failure_are_no_warning_about_time(caplog):
         ("park", FailurePolicy.stop(), False),
     ],
 )
-def test_an_ignored_failure_policy_is_a_warning(monkeypatch, caplog, variable, on_failure, warns):
+def test_an_ignored_failure_policy_variable_logs_a_warning(
+    monkeypatch, caplog, variable, on_failure, warns
+):
     monkeypatch.setenv("FAILURE_POLICY", variable)
     processor = KeyedBatchProcessor(on_failure=on_failure, draw=lambda: 0.0)
     assert [f"FAILURE_POLICY is {variable!r}" in each for each in caplog.messages] == [True] * warns
@@ -114,7 +116,9 @@ def test_an_ignored_failure_policy_is_a_warning(monkeypatch, caplog, variable, o
 
 @pytest.mark.parametrize("process", [process_partial_response, async_process_partial_response])
 @pytest.mark.parametrize(("settings", "count"), [({}, 1), ({"workers": 1}, 0), ({"workers": 4}, 0)])
-def test_an_async_handler_with_the_default_worker_is_one_warning(caplog, process, settings, count):
+def test_an_async_handler_with_the_default_worker_count_logs_one_warning(
+    caplog, process, settings, count
+):
     async def handle(record):
         pass
 

@@ -99,7 +99,7 @@ def test_a_failure_lets_earlier_records_finish_and_no_later_one_start(
     assert processor.outcome.handled == 1
 
 
-def test_a_key_that_backs_off_lets_the_others_go_on() -> None:
+def test_a_key_in_backoff_does_not_block_other_keys() -> None:
     others_done, attempts = threading.Event(), []
 
     def handler(record: Record) -> None:
@@ -155,7 +155,7 @@ def test_a_handler_that_hangs_is_dropped(workers: int) -> None:
     assert "HandlerTimeout: " in processor.outcome.first_failures[0].reason
 
 
-def test_what_runs_past_the_margin_may_end_and_nothing_more_starts() -> None:
+def test_a_running_call_may_finish_in_the_margin_but_no_new_call_starts() -> None:
     clock = SteppedClock()
 
     def slow(record: Record) -> None:

@@ -112,7 +112,7 @@ def test_a_synchronous_handler_runs_without_a_loop(workers):
     assert (threading.current_thread() in threads) == (workers == 1)
 
 
-def test_work_that_is_not_returned_is_not_taken_for_handled():
+def test_a_plain_handler_that_schedules_work_on_a_loop_fails_its_record():
     def start(record):
         asyncio.get_running_loop().call_soon(int)
 
@@ -121,6 +121,6 @@ def test_work_that_is_not_returned_is_not_taken_for_handled():
     assert app.parked() == {"a": 1, "b": 1}
 
 
-def test_the_default_of_one_worker_is_a_warning(caplog):
+def test_the_default_of_one_worker_logs_a_warning(caplog):
     function_of(Deployment(), HANDLERS["lambda"]([]))(event_of("ab"), Context())
     assert ["only one call runs at a time" in each for each in caplog.messages] == [True]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shardlane.batch.scheduling.schedule import Schedule
 
 
-def test_takes_the_lowest_position_whose_key_is_free() -> None:
+def test_take_returns_the_lowest_position_whose_key_is_free() -> None:
     schedule = Schedule("aabca")
     assert [schedule.take() for _ in range(4)] == [0, 2, 3, None]
     schedule.settle(2)
@@ -21,14 +21,14 @@ def test_takes_the_lowest_position_whose_key_is_free() -> None:
     assert schedule.take() == 4
 
 
-def test_a_record_passed_over_comes_before_later_ones_of_other_keys() -> None:
+def test_a_record_that_waited_for_its_key_precedes_later_records_of_other_keys() -> None:
     schedule = Schedule("aabc")
     assert [schedule.take(), schedule.take()] == [0, 2]
     schedule.settle(0)
     assert [schedule.take(), schedule.take()] == [1, 3]
 
 
-def test_a_failure_bars_what_is_behind_and_lets_finish_what_is_before() -> None:
+def test_a_failure_blocks_later_records_and_lets_earlier_ones_finish() -> None:
     schedule = Schedule("abab")
     assert [schedule.take(), schedule.take()] == [0, 1]
     schedule.fail(1)
@@ -38,7 +38,7 @@ def test_a_failure_bars_what_is_behind_and_lets_finish_what_is_before() -> None:
     assert schedule.unsettled() == [1, 2, 3]
 
 
-def test_an_earlier_failure_bars_more() -> None:
+def test_the_schedule_waits_for_a_running_record_between_two_failures() -> None:
     schedule = Schedule("abc")
     assert [schedule.take() for _ in range(3)] == [0, 1, 2]
     schedule.fail(2)
@@ -49,7 +49,7 @@ def test_an_earlier_failure_bars_more() -> None:
     assert schedule.unsettled() == [0, 2]
 
 
-def test_a_later_failure_bars_no_less() -> None:
+def test_a_later_failure_does_not_unblock_records_behind_an_earlier_one() -> None:
     schedule = Schedule("abbc")  # Position 2 waits between the two failures.
     assert [schedule.take() for _ in range(3)] == [0, 1, 3]
     schedule.fail(0)
@@ -74,7 +74,7 @@ def test_a_key_that_waits_for_its_next_attempt_is_not_taken() -> None:
     assert schedule.take() == 0
 
 
-def test_an_attempt_behind_a_failure_is_not_waited_for() -> None:
+def test_a_retry_behind_a_failed_record_does_not_delay_the_end_of_the_batch() -> None:
     schedule = Schedule("ab")
     assert [schedule.take(), schedule.take()] == [0, 1]
     schedule.retry_at(1, 5.0)
@@ -83,7 +83,7 @@ def test_an_attempt_behind_a_failure_is_not_waited_for() -> None:
     assert schedule.finished
 
 
-def test_stop_lets_nothing_more_start() -> None:
+def test_no_record_starts_after_stop() -> None:
     schedule = Schedule("abc")
     assert schedule.take() == 0
     schedule.stop()

@@ -27,7 +27,9 @@ def test_checkpoints_compare_as_integers_and_then_by_place_in_the_aggregate() ->
 
 
 @pytest.mark.parametrize("value", ["", "12a", "-1", "latest", "١٢"])
-def test_a_checkpoint_that_is_neither_number_nor_word_is_refused(value: str) -> None:
+def test_a_checkpoint_that_is_neither_a_sequence_number_nor_a_sentinel_is_rejected(
+    value: str,
+) -> None:
     with pytest.raises(ValueError, match="must be a sequence number"):
         Checkpoint(value)
 
@@ -42,13 +44,13 @@ def test_a_checkpoint_that_is_neither_number_nor_word_is_refused(value: str) -> 
         (Position.sequence("s-2", "77"), HORIZON),
     ],
 )
-def test_a_new_lease_says_where_its_shard_starts(
+def test_the_start_position_determines_the_checkpoint_of_a_new_lease(
     position: Position, checkpoint: Checkpoint
 ) -> None:
     assert position.checkpoint_for("s-1") == checkpoint
 
 
-def test_latest_is_kept_at_the_services_time() -> None:
+def test_latest_resolves_to_the_time_of_the_service() -> None:
     assert Position.latest().start_ms(1_700_000_000_999.5) == 1_700_000_000_999
     assert Position.timestamp(7).start_ms(99.0) == 7
     assert Position.horizon().start_ms(99.0) is None
@@ -64,7 +66,7 @@ def test_latest_is_kept_at_the_services_time() -> None:
         ("sequence:shardId-000000000001:42", Position.sequence("shardId-000000000001", "42")),
     ],
 )
-def test_what_a_command_line_may_say(text: str, position: Position) -> None:
+def test_parse_accepts_each_position_format(text: str, position: Position) -> None:
     assert Position.parse(text) == position
 
 
@@ -79,7 +81,7 @@ def test_what_a_command_line_may_say(text: str, position: Position) -> None:
         "sequence:1",
     ],
 )
-def test_anything_else_is_refused_with_what_is_allowed(text: str) -> None:
+def test_parse_rejects_invalid_text_with_the_allowed_formats(text: str) -> None:
     with pytest.raises(SettingsError, match=r"must be .*, got"):
         Position.parse(text)
 

@@ -122,13 +122,13 @@ def test_retries_keep_the_order_of_each_key(seed: int) -> None:
     assert stored == wanted
 
 
-def test_one_record_of_a_key_is_on_its_way_at_a_time() -> None:
+def test_only_one_record_of_a_key_is_in_flight_at_a_time() -> None:
     stream = Stream()
     sent(stream, of_keys(*["a"] * 3))
     assert [len(each) for each in stream.requests] == [1, 1, 1]
 
 
-def test_what_finally_failed_is_reported_and_what_follows_of_its_key() -> None:
+def test_a_failed_record_and_the_later_records_of_its_key_are_reported_as_unsent() -> None:
     stream = Stream(lambda entry: THROTTLED if entry["Data"] == b"1" else None)
     report = sent(stream, of_keys("a", "b", "a", "b", "b"), attempts=3)
     assert [(each.index, each.attempts, each.code) for each in report.unsent] == [
@@ -150,7 +150,9 @@ def test_what_finally_failed_is_reported_and_what_follows_of_its_key() -> None:
         (KinesisRefused("ResourceNotFoundException", "", ""), "ResourceNotFoundException", 1),
     ],
 )
-def test_a_request_that_fails_as_a_whole(error: Exception, code: str, requests: int) -> None:
+def test_a_failed_request_is_retried_only_if_its_error_is_transient(
+    error: Exception, code: str, requests: int
+) -> None:
     """What waiting does not cure is not tried again."""
     stream = Stream()
     stream.error = error
@@ -159,7 +161,7 @@ def test_a_request_that_fails_as_a_whole(error: Exception, code: str, requests: 
     assert len(stream.requests) == requests
 
 
-def test_nothing_to_send() -> None:
+def test_sending_no_records_succeeds() -> None:
     assert sent(Stream(), []).is_complete
 
 
@@ -174,7 +176,7 @@ def test_nothing_to_send() -> None:
         (Outgoing(b"", "k", str(2**128)), "must be a decimal string from 0 to"),
     ],
 )
-def test_a_record_that_no_stream_takes_is_refused_before_anything_is_sent(
+def test_an_invalid_record_is_rejected_before_anything_is_sent(
     record: Outgoing, problem: str
 ) -> None:
     stream = Stream()
@@ -183,7 +185,7 @@ def test_a_record_that_no_stream_takes_is_refused_before_anything_is_sent(
     assert not stream.requests
 
 
-def test_256_characters_may_be_more_bytes() -> None:
+def test_the_partition_key_limit_counts_characters_instead_of_bytes() -> None:
     stream = Stream()
     assert sent(stream, [Outgoing(b"", "é" * 256)]).is_complete
 
@@ -197,12 +199,12 @@ def test_256_characters_may_be_more_bytes() -> None:
         ({"max_record_bytes": 11 * 2**20}, "from 1 to 10,485,760"),
     ],
 )
-def test_settings_that_make_no_sense(options: dict[str, int], problem: str) -> None:
+def test_invalid_settings_are_rejected(options: dict[str, int], problem: str) -> None:
     with pytest.raises(SettingsError, match=problem):
         Producer("orders", **options)  # type: ignore[arg-type]
 
 
-def test_a_stream_needs_a_name() -> None:
+def test_an_empty_stream_name_is_rejected() -> None:
     with pytest.raises(SettingsError, match="must be a stream name or ARN"):
         Producer("")
 
@@ -237,7 +239,7 @@ def test_a_hash_key_chooses_the_shard() -> None:
     assert on_stage(scene, shards=4) == {"shardId-000000000003"}
 
 
-def test_a_shard_that_throttles_gets_everything_in_the_end() -> None:
+def test_a_throttled_shard_eventually_receives_every_record_in_key_order() -> None:
     """1,000 records a second and shard are let through: 3,000 need three seconds."""
 
     async def scene(stage: Stage) -> float:

@@ -93,7 +93,7 @@ def test_counts_are_those_since_the_line_before() -> None:
     assert handled == [100, 30, 4]
 
 
-def test_it_says_which_shard_is_the_latest_and_the_key_only_if_asked_to() -> None:
+def test_a_line_names_the_most_delayed_shard_and_its_key_only_on_request() -> None:
     (line,) = lines(STATS)
     assert json.loads(line)["LatestShard"] == "s2"
     assert json.loads(line)["OldestSequenceNumber"] == "42"
@@ -102,7 +102,7 @@ def test_it_says_which_shard_is_the_latest_and_the_key_only_if_asked_to() -> Non
     assert json.loads(line)["LatestKey"] == "alice"
 
 
-def test_without_shards_the_line_says_so() -> None:
+def test_a_line_without_shards_reports_zeros_and_names_no_shard() -> None:
     (line,) = lines(replace(STATS, shards=(), held=()))
     document = json.loads(line)
     assert (document["OwnedShards"], document["Lag"], document["CheckpointAge"]) == (0, 0, 0)
@@ -121,6 +121,6 @@ def test_a_dimension_that_cloudwatch_would_drop_is_refused(stream: str, applicat
         EmbeddedMetricStats(stream, application)
 
 
-def test_an_interval_that_makes_no_sense() -> None:
+def test_a_report_interval_of_zero_is_rejected() -> None:
     with pytest.raises(SettingsError, match="report_s must be a number greater than 0, got 0"):
         Tuning(report_s=0)

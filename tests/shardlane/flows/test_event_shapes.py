@@ -122,7 +122,7 @@ HANDLED: dict[str, tuple[Entry, Read, object]] = {
 
 
 @pytest.mark.parametrize("name", HANDLED)
-def test_a_shape_is_handled(name: str) -> None:
+def test_an_unusual_but_valid_record_is_handled(name: str) -> None:
     odd, read, value = HANDLED[name]
     assert processed(odd, read) == (None, [value], [])
 
@@ -152,7 +152,7 @@ BROKEN: dict[str, tuple[Entry, Read, str]] = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_what_is_broken_fails_alone_with_a_reason(name: str) -> None:
+def test_a_malformed_record_fails_with_a_reason(name: str) -> None:
     odd, read, reason = BROKEN[name]
     result, values, reasons = processed(odd, read)
     assert result == 1

@@ -135,7 +135,7 @@ def test_keys_that_crashed_or_hung_recover_within_two_minutes_of_a_request(hangs
         assert (simulation.parked_keys, simulation.inversions) == (0, 0)
 
 
-def test_redriving_a_process_killer_does_not_starve_other_keys(consumer):
+def test_redriving_a_record_that_kills_the_process_does_not_starve_other_keys(consumer):
     def fault(record, environment):
         if record.key == "killer":
             environment.kill()
@@ -159,7 +159,7 @@ def test_a_hot_key_drains(consumer, records_per_s):
     assert result.recovery_s <= 5 * MINUTE
 
 
-def test_a_recoverable_key_does_not_wait_for_hopeless_ones(consumer):
+def test_a_recoverable_key_does_not_wait_for_permanently_failing_keys(consumer):
     result = survive(scenarios.hopeless_keys(), consumer)
     assert result.max_parked_keys == 1_001
     assert result.recovery_s < 5 * MINUTE

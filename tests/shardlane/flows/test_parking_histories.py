@@ -44,7 +44,7 @@ def quiet(caplog: pytest.LogCaptureFixture) -> None:
     [(STORM, "killer replaced count_attempt"), (CROWD, "torn_page"), (SPARSE, "drained")],
     ids=["storm", "crowd", "sparse"],
 )
-def test_no_promise_is_broken(weather: Weather, expected: str) -> None:
+def test_random_histories_keep_the_guarantees(weather: Weather, expected: str) -> None:
     steps = Counter()
     for seed in range(20):
         world = varied(seed, MemoryParkingStore(), weather)
@@ -77,14 +77,14 @@ def test_redrives_that_die_repeat_only_the_records_that_they_had_not_deleted() -
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_in_a_calm_every_record_is_handled_once(seed: int) -> None:
+def test_every_record_is_handled_once_in_a_history_without_faults(seed: int) -> None:
     assert history(seed, CALM) == []
 
 
 @pytest.mark.long("it runs many seeded histories")
 @pytest.mark.parametrize("weather", [STORM, FIRE], ids=["storm", "fire"])
 @pytest.mark.parametrize("seed", range(2))
-def test_on_a_dynamodb_table_no_promise_is_broken(
+def test_random_histories_keep_the_guarantees_on_dynamodb(
     seed: int, weather: Weather, dynamodb: DynamoDBParkingStore
 ) -> None:
     assert history(seed, weather, dynamodb, records=6) == []
@@ -136,12 +136,12 @@ def test_a_store_without_one_condition_is_caught(
     assert _caught(lambda seed: history(seed, weather, store()))
 
 
-def test_forgetting_to_mark_a_key_as_quarantined_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forgetting_to_mark_a_key_as_parked_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     bugs.forgets_that_it_quarantined_a_key(monkeypatch)
     assert _caught(lambda seed: history(seed, STORM))
 
 
-def test_taking_a_lifted_quarantine_for_parked_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_treating_a_lifted_key_as_parked_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     real = desk.OpenLot.park_behind
 
     def careless(self: desk.OpenLot, records: Any, *more: Any) -> desk.Settled:
@@ -163,7 +163,9 @@ def test_a_redrive_that_forgets_to_remove_is_caught(monkeypatch: pytest.MonkeyPa
     assert _caught(lambda seed: history(seed, FIRE))
 
 
-def test_starting_without_the_quarantine_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_starting_without_reading_the_parked_keys_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     bugs.does_not_read_the_quarantine(monkeypatch)
     assert _caught(lambda seed: history(seed, STORM))
 

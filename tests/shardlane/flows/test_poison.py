@@ -44,7 +44,7 @@ def test_every_record_is_handled(policy: Policy) -> None:
     assert sum(len(delays) for delays in run.delays_ms.values()) == len(run.records)
 
 
-def test_the_policies_are_tried_on_the_same_records() -> None:
+def test_every_policy_is_compared_on_the_same_records() -> None:
     first, *others = [play(policy) for policy in ("none", "park", "stop", "powertools")]
     assert first.poison_key in first.delays_ms
     for other in others:
@@ -52,7 +52,7 @@ def test_the_policies_are_tried_on_the_same_records() -> None:
         assert [each.key for each in other.records] == [each.key for each in first.records]
 
 
-def test_the_poison_key_waits_for_the_fix_alone() -> None:
+def test_the_poison_key_waits_for_the_fix_without_duplicates_or_reordering() -> None:
     run = play("park")
     assert max(run.delays_ms[run.poison_key]) > 20_000
     assert run.duplicates == 0
@@ -77,7 +77,7 @@ def test_an_outage_parks_no_more_than_its_bound_and_ends_by_itself() -> None:
     assert max(each.done_s or math.inf for each in late) < OUTAGE.fixed_s + 35
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_the_same_seed_produces_the_same_run() -> None:
     small = PoisonSetting(keys=5, records_per_s=20, seconds=6, poison_from_s=1, fixed_s=3)
     assert run_poison("park", seed=3, setting=small) == run_poison("park", seed=3, setting=small)
     assert run_poison("park", seed=3, setting=small) != run_poison("park", seed=4, setting=small)

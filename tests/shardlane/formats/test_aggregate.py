@@ -23,17 +23,19 @@ RECORDS = [("alice", b"one"), ("bob", b"two"), ("alice", b"\xff\x00three")]
 @given(
     st.lists(st.tuples(st.text(min_size=1, max_size=256), st.binary(max_size=300))), st.booleans()
 )
-def test_unpacks_what_a_producer_packs(records: list[tuple[str, bytes]], tags: bool) -> None:
+def test_unpack_returns_the_records_that_a_producer_packed(
+    records: list[tuple[str, bytes]], tags: bool
+) -> None:
     hash_key = "12345678901234567890" if tags else None
     assert aggregate.unpack(packed(records, tags=tags)) == [(*each, hash_key) for each in records]
 
 
-def test_unpacks_a_record_of_more_than_one_length_byte() -> None:
+def test_unpack_reads_a_record_with_a_multi_byte_length() -> None:
     records = [("k", b"x" * 100_000)]
     assert aggregate.unpack(packed(records)) == [(*records[0], None)]
 
 
-def test_skips_fields_that_it_does_not_know() -> None:
+def test_unpack_skips_unknown_fields() -> None:
     fixed = bytes([9 << 3 | 1]) + b"12345678" + bytes([10 << 3 | 5]) + b"1234"
     message = fixed + number_field(7, 300) + packed_message(RECORDS)
     assert aggregate.unpack(sealed(message)) == [(*each, None) for each in RECORDS]
@@ -51,7 +53,7 @@ def test_skips_fields_that_it_does_not_know() -> None:
         packed(RECORDS) + b"tail",
     ],
 )
-def test_anything_else_is_a_plain_payload(data: bytes) -> None:
+def test_data_without_a_valid_magic_number_and_checksum_is_a_plain_payload(data: bytes) -> None:
     assert aggregate.unpack(data) is None
 
 
@@ -75,10 +77,10 @@ def test_a_damaged_message_is_a_plain_payload(message: bytes) -> None:
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_make_it_crash(message: bytes) -> None:
+def test_unpack_does_not_raise_on_arbitrary_bytes(message: bytes) -> None:
     aggregate.unpack(sealed(message))
 
 
 @given(st.binary(max_size=9))
-def test_the_base64_of_magic_starts_as_it_says(rest: bytes) -> None:
+def test_the_base64_prefix_constant_matches_the_encoded_magic_number(rest: bytes) -> None:
     assert base64.b64encode(MAGIC + rest).decode().startswith(AGGREGATE_BASE64)

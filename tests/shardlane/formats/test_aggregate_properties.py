@@ -25,7 +25,7 @@ keys, payloads = st.text(min_size=1, max_size=60), st.binary(min_size=1, max_siz
 
 
 @given(st.lists(st.tuples(keys, payloads, st.integers(0, 2**128 - 1).map(str)), min_size=1))
-def test_it_decodes_what_aws_kinesis_agg_encodes(records):
+def test_unpack_decodes_what_aws_kinesis_agg_encodes(records):
     aggregate = AggRecord()
     for each in records:
         assert aggregate.add_user_record(*each)

@@ -45,7 +45,9 @@ def test_the_oracle_sees_powertools_inversions(rows: dict[str, tuple[str, ...]])
     assert any("ran although" in breach for breach in breaches)
 
 
-def test_ours_has_none_and_fewer_duplicates(rows: dict[str, tuple[str, ...]]) -> None:
+def test_shardlane_keeps_the_order_and_has_fewer_duplicates_than_powertools(
+    rows: dict[str, tuple[str, ...]],
+) -> None:
     *ours, theirs = (rows[each.name] for each in CONTESTANTS)
     for line in ours:
         assert cell(line, "out of order") == 0
@@ -57,7 +59,9 @@ def test_with_parking_other_keys_wait_less(rows: dict[str, tuple[str, ...]]) -> 
     assert cell(parking, "other keys wait") < cell(theirs, "other keys wait")
 
 
-def test_the_page_has_the_table_of_its_command(rows: dict[str, tuple[str, ...]]) -> None:
+def test_the_documented_table_has_the_rows_and_columns_of_the_comparison(
+    rows: dict[str, tuple[str, ...]],
+) -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert COMMAND in page
     headings, _, *lines = table_in(page)

@@ -50,7 +50,7 @@ def test_a_canary_that_does_not_fit_does_not_keep_a_suspect_from_running():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_on_real_threads_they_do_too(seed: int) -> None:
+def test_random_histories_keep_the_contract_on_real_threads(seed: int) -> None:
     history = drawn(seed)
     setting = replace(history.setting, handler="threads")
     played = play(replace(history, setting=setting))
@@ -62,7 +62,7 @@ def test_the_same_seed_plays_the_same_history(history) -> None:
     assert play(history) == play(history) == play(history)
 
 
-def test_histories_have_a_bit_of_everything() -> None:
+def test_random_histories_cover_the_main_settings_events_and_faults() -> None:
     """Else the others would say little."""
     histories = [drawn(seed) for seed in range(SEEDS)]
     settings = [history.setting for history in histories]
@@ -86,7 +86,7 @@ def test_histories_have_a_bit_of_everything() -> None:
     assert any(len(each.keys) > 1 for each in events if isinstance(each, Put))
 
 
-def test_much_of_it_happens() -> None:
+def test_random_histories_produce_each_kind_of_failure_outcome() -> None:
     played = [play(drawn(seed)) for seed in range(30)]
     for name in ("dropped", "given_up", "parked", "duplicates", "crashes", "throttles"):
         assert sum(getattr(each, name) > 0 for each in played) >= 2, name
@@ -125,7 +125,7 @@ def test_the_history_without_a_crash_handles_each_record_once() -> None:
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["before", "after"])
-def test_a_crash_at_any_store_call_breaks_nothing(late: bool) -> None:
+def test_a_crash_at_any_store_call_keeps_the_contract(late: bool) -> None:
     calls = play(PARKED_AND_REDRIVEN).store_calls
     assert calls > 25
     for number in range(calls):
@@ -135,7 +135,7 @@ def test_a_crash_at_any_store_call_breaks_nothing(late: bool) -> None:
         assert played.handled == played.records
 
 
-def test_a_breaking_history_is_made_shorter() -> None:
+def test_shrinking_reduces_a_history_to_the_one_event_that_matters() -> None:
     history = drawn(5)
     lengths = [len(history.events), 0]
     shortest = shrunk(history, lambda each: any(isinstance(event, Put) for event in each.events))

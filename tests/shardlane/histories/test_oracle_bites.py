@@ -26,13 +26,13 @@ def first_breaking(seeds: range) -> int | None:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
-def test_the_oracle_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_detects_each_planted_bug(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     bug(monkeypatch)
     first = SEARCHED_FROM.get(bug, 0)
     assert first_breaking(range(first, first + MOST_SEEDS)) is not None
 
 
-def test_a_breach_comes_with_its_seed_and_its_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_breach_report_includes_the_seed_and_the_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[0](monkeypatch)
     seed = first_breaking(range(MOST_SEEDS))
     assert seed is not None

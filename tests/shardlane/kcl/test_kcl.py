@@ -95,7 +95,7 @@ def test_a_checkpoint_follows_what_is_handled_and_the_shard_can_end() -> None:
     assert engine.checkpoints == [("3", 0), "SHARD_END"]
 
 
-def test_a_record_that_fails_is_tried_until_it_works_and_nobody_is_handled_twice() -> None:
+def test_a_failing_record_is_retried_until_it_succeeds_and_no_record_is_repeated() -> None:
     seen: list[str] = []
     policy = FailurePolicy.stop(attempts=1)
     handle = failing(3, "b1", seen)
@@ -119,7 +119,7 @@ def test_invalid_records_cost_a_bulk_handler_no_write():
     assert (writes, engine.checkpoints) == ([[1, 3, 5]], [("5", 0)])
 
 
-def test_what_is_left_when_the_lease_is_lost_belongs_to_the_next_owner() -> None:
+def test_no_record_is_handled_or_checkpointed_after_the_lease_is_lost() -> None:
     seen: list[str] = []
     policy = FailurePolicy.stop(attempts=1)
     engine = Engine(
@@ -134,7 +134,7 @@ def test_what_is_left_when_the_lease_is_lost_belongs_to_the_next_owner() -> None
     assert engine.checkpoints == [], "a checkpoint would pass what nobody has handled"
 
 
-def test_a_throttled_checkpoint_is_made_up_for_by_the_next_one() -> None:
+def test_the_next_checkpoint_covers_a_throttled_one() -> None:
     seen: list[str] = []
     engine = Engine(
         kcl.KeyedRecordProcessor(STREAM, failing(0, "", seen)), refusal="ThrottlingException"
@@ -145,7 +145,7 @@ def test_a_throttled_checkpoint_is_made_up_for_by_the_next_one() -> None:
     assert (seen, engine.checkpoints) == (["a1", "a2"], [("2", 0)])
 
 
-def test_a_dropped_record_holds_nobody_up() -> None:
+def test_a_dropped_record_does_not_block_its_key() -> None:
     seen: list[str] = []
     drop = FailurePolicy.drop(attempts=1)
     engine = Engine(kcl.KeyedRecordProcessor(STREAM, failing(99, "b1", seen), on_failure=drop))

@@ -51,7 +51,7 @@ def sample(seq: int, shard_id: str = SHARD) -> dict[str, Any]:
         ({"seq": 1, "sent_ms": 1, "scheduled_ms": None}, "field scheduled_ms is a JSON NoneType"),
     ],
 )
-def test_anything_else_is_refused_with_the_reason(payload: object, reason: str) -> None:
+def test_an_invalid_load_payload_is_rejected_with_the_reason(payload: object, reason: str) -> None:
     with pytest.raises(BadRecord, match=f'{reason}.*; expected .* "seq" and "sent_ms"'):
         load_payload_of(record(payload))
 
@@ -79,5 +79,5 @@ def test_a_line_holds_500_records_of_one_shard() -> None:
 
 
 @pytest.mark.parametrize("other", ["START RequestId: 1", "[]", "{}", '{"message": "started"}'])
-def test_another_line_has_no_samples(other: str) -> None:
+def test_an_unrelated_log_line_has_no_samples(other: str) -> None:
     assert samples_in_text(other) == []

@@ -153,13 +153,13 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     "park_behind: the version moves": (
         "transact_write_items",
         version_stays,
-        contract.test_park_behind_moves_the_version,
+        contract.test_park_behind_increments_the_version,
         with_alice,
     ),
     "both: the owner check": (
         "transact_write_items",
         no_owner_check,
-        contract.test_who_does_not_own_the_lease_parks_nothing,
+        contract.test_parking_is_refused_if_the_owner_check_fails,
         with_alice,
     ),
     "acquire: the key is parked": (
@@ -171,7 +171,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     "acquire: nobody holds the key": (
         "update_item",
         condition("attribute_not_exists(holder)", TRUE),
-        contract.test_a_hold_that_lasts_is_not_taken,
+        contract.test_an_unexpired_hold_cannot_be_acquired,
         held,
     ),
     "acquire: or the hold ran out": (
@@ -183,7 +183,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     "acquire: or it is ours already": (
         "update_item",
         condition("(holder = :holder OR", f"({FALSE} OR"),
-        contract.test_a_hold_whose_answer_was_lost_is_taken_again,
+        contract.test_a_holder_can_acquire_its_hold_again_after_a_lost_response,
         held,
     ),
     "acquire: nobody tried the key since": (
@@ -207,7 +207,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     "extend: who extends holds the key": (
         "update_item",
         condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="SET hold_until"),
-        contract.test_who_lost_the_hold_cannot_extend_it,
+        contract.test_only_the_holder_can_extend_a_hold,
         held,
     ),
     "remove: it deletes what was read": (
@@ -237,7 +237,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
     "release: who gives the hold up has it": (
         "update_item",
         condition("holder = :holder", f"(holder = :holder OR {TRUE})", where="REMOVE holder"),
-        contract.test_a_hold_is_given_up_by_who_has_it,
+        contract.test_only_the_holder_can_release_a_hold,
         held,
     ),
     "reschedule: nobody tried the key since": (
@@ -251,7 +251,9 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
 
 
 @pytest.mark.parametrize("name", STORE_CONDITIONS)
-def test_on_a_table_the_contract_fails_without(name: str, dynamodb: DynamoDBParkingStore) -> None:
+def test_removing_a_store_condition_fails_its_contract_test_in_dynamodb(
+    name: str, dynamodb: DynamoDBParkingStore
+) -> None:
     operation, change, proof, prepared = STORE_CONDITIONS[name]
     store = prepared(dynamodb)
     client, dynamodb._table.client = (
@@ -320,7 +322,9 @@ IN_MEMORY: dict[str, tuple[str, Callable[..., Any]]] = {
 
 
 @pytest.mark.parametrize("name", STORE_CONDITIONS)
-def test_in_memory_the_contract_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_a_store_condition_fails_its_contract_test_in_memory(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, _, proof, prepared = STORE_CONDITIONS[name]
     store = prepared(MemoryParkingStore(owns=lambda check: False))
     monkeypatch.setattr(MemoryParkingStore, *IN_MEMORY[name])
@@ -328,12 +332,12 @@ def test_in_memory_the_contract_fails_without(name: str, monkeypatch: pytest.Mon
         proof(store)
 
 
-def test_both_stores_are_tried_without_each() -> None:
+def test_both_stores_are_tested_for_the_same_conditions() -> None:
     assert set(IN_MEMORY) == set(STORE_CONDITIONS)
 
 
 @pytest.mark.parametrize("name", STORE_CONDITIONS)
-def test_with_it_the_contract_holds(name: str) -> None:
+def test_each_contract_test_passes_with_its_condition_in_place(name: str) -> None:
     """Else the tests above would show nothing."""
     _, _, proof, prepared = STORE_CONDITIONS[name]
     proof(prepared(MemoryParkingStore(owns=lambda check: False)))
@@ -456,27 +460,27 @@ def inline(test: Callable[..., None]) -> Callable[[pytest.MonkeyPatch], None]:
 CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
     "the parked keys are read first": (
         bugs.does_not_read_the_quarantine,
-        with_memory(in_the_processor.test_a_quarantined_key_is_not_handled),
+        with_memory(
+            in_the_processor.test_records_of_a_parked_key_are_parked_without_a_handler_call
+        ),
     ),
     "if they cannot be read, nothing starts": (
         bugs.starts_although_the_quarantine_is_unknown,
-        lambda patch: (
-            in_the_processor.test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before()
-        ),
+        lambda patch: in_the_processor.test_reading_the_parked_keys_is_retried_until_the_margin(),
     ),
     "they are asked for until the margin": (
         gives_up_at_once,
-        lambda patch: (
-            in_the_processor.test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before()
-        ),
+        lambda patch: in_the_processor.test_reading_the_parked_keys_is_retried_until_the_margin(),
     ),
     "a record that is in the lot already marks its key": (
         bugs.forgets_that_it_quarantined_a_key,
-        inline(in_the_processor.test_a_record_that_is_in_the_lot_already_quarantines_its_key),
+        inline(in_the_processor.test_a_record_that_is_already_in_the_lot_marks_its_key_as_parked),
     ),
     "a key that somebody else parked: behind it": (
         gate_exists_counts_as_parked,
-        inline(in_the_processor.test_a_gate_that_somebody_else_made_quarantines_the_key),
+        inline(
+            in_the_processor.test_a_record_is_parked_behind_a_key_that_another_invocation_just_parked
+        ),
     ),
     "replays are left out and the rest is parked behind": (
         replays_end_it,
@@ -484,7 +488,7 @@ CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
     ),
     "a key that was lifted: its records run": (
         lifted_counts_as_parked,
-        inline(in_the_processor.test_a_quarantine_lifted_meanwhile_lets_the_records_run_in_order),
+        inline(in_the_processor.test_records_run_in_order_if_their_key_is_lifted_during_the_batch),
     ),
     "the key's next records are parked in order": (
         parked_out_of_order,
@@ -494,7 +498,7 @@ CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
     ),
     "the bound on quarantined keys": (
         any_number_may_be_quarantined,
-        with_memory(in_the_processor.test_nothing_new_is_parked_when_many_keys_are_quarantined),
+        with_memory(in_the_processor.test_no_new_key_is_parked_once_max_parked_keys_is_reached),
     ),
     "a handler that overran is parked": (
         an_overrun_is_left,
@@ -515,7 +519,9 @@ CONDITIONS: dict[str, tuple[Removal, Callable[[pytest.MonkeyPatch], None]]] = {
 
 
 @pytest.mark.parametrize("name", CONDITIONS)
-def test_its_test_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_a_parking_condition_fails_its_test(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     remove, proof = CONDITIONS[name]
     proof(monkeypatch)  # with the condition it passes
     remove(monkeypatch)
@@ -597,7 +603,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         MemoryParkingStore,
         "release",
         _yes,
-        in_a_redrive.test_it_stops_at_the_first_record_that_fails_after_one_attempt,
+        in_a_redrive.test_a_redrive_stops_at_the_first_failing_record_after_one_attempt,
     ),
     "the event holds a record": (
         in_a_redrive,
@@ -609,7 +615,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         redrive_time.RunTimer,
         "now_ms",
         lambda self: self._clock.wall_ms(),
-        in_a_redrive.test_the_event_may_bring_the_time,
+        in_a_redrive.test_the_time_in_a_redrive_event_determines_which_keys_are_due,
     ),
     "a key has a next try": (
         Tries,
@@ -621,13 +627,13 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         MemoryParkingStore,
         "acquire",
         holds_without_counting,
-        in_a_redrive.test_a_record_that_kills_its_process_does_so_at_growing_intervals_too,
+        in_a_redrive.test_a_record_that_kills_its_process_is_retried_at_growing_intervals,
     ),
     "the record's own policy applies": (
         Policies,
         "judge",
         lambda *_, **__: Verdict(Action.PARK, "as every record"),
-        in_a_redrive.test_its_own_policy_may_drop_a_record,
+        in_a_redrive.test_the_failure_policy_may_drop_a_record_during_a_redrive,
     ),
     "a record needs half of the time-out": (
         redrive_time.RunTimer,
@@ -665,24 +671,29 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         10,
         rules.test_an_outage_parks_few_keys_in_an_hour,
     ),
-    "successes earn credit": (credit.Credit, "earn", _no, rules.test_successes_pay_for_parking),
+    "successes earn credit": (
+        credit.Credit,
+        "earn",
+        _no,
+        rules.test_successes_earn_credit_for_parking,
+    ),
     "successes pay in advance": (
         credit.Credit,
         "retrying",
         _no,
-        rules.test_successes_between_attempts_pay_for_parking,
+        rules.test_successes_between_attempts_earn_credit_for_parking,
     ),
     "time does not pay for drops": (
         credit.Credit,
         "spend",
         lambda *args, outage, reversible: _SPEND(*args, outage=outage, reversible=True),
-        rules.test_time_never_pays_for_dropping,
+        rules.test_elapsed_time_earns_no_credit_for_dropping,
     ),
     "new keys have hints": (
         MemoryParkingStore,
         "hints",
         lambda *_: [],
-        rules.test_a_new_key_is_tried_before_many_slow_hopeless_ones,
+        rules.test_a_new_key_is_tried_before_many_slow_keys_that_keep_failing,
     ),
     "the sweep continues from its cursor": (
         MemoryParkingStore,
@@ -706,7 +717,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         ParkedKey,
         "is_suspect",
         False,
-        rules.test_a_process_killer_does_not_starve_the_keys_that_shared_its_claim,
+        rules.test_a_key_that_kills_the_process_does_not_starve_the_others_of_its_claim,
     ),
     "a suspect key runs record by record": (
         hold.Hold,
@@ -775,7 +786,9 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
 
 
 @pytest.mark.parametrize("name", REDRIVE_CONDITIONS)
-def test_a_redrives_test_fails_without(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_a_redrive_condition_fails_its_test(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     where, attribute, instead, proof = REDRIVE_CONDITIONS[name]
     proof()
     monkeypatch.setattr(where, attribute, instead)

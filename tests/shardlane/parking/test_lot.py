@@ -37,7 +37,7 @@ def places(store: MemoryParkingStore) -> list[str]:
     return [each.sequence_number for each in store.parked(CONSUMER, ALICE)]
 
 
-def test_parks_first_and_then_behind() -> None:
+def test_later_records_are_parked_behind_the_first_record_of_their_key() -> None:
     store = MemoryParkingStore()
     assert opened(store).park_first(record(0), "boom", 3) is First.PARKED
     assert opened(store).first_page().keys.keys() == {"alice"}
@@ -127,14 +127,14 @@ def test_park_behind_is_repeated_until_the_store_answers(failure: str) -> None:
     assert places(outage.memory) == [sequence(0), sequence(1), sequence(2)]
 
 
-def test_patience_ends_with_the_deadline() -> None:
+def test_store_retries_end_at_the_deadline() -> None:
     outage, clock = Outage(keys=10**6), SteppedClock()
     with pytest.raises(StoreUnavailable, match="throttled"):
         opened(outage.store, clock, until_s=clock.now_s + 20).first_page()
     assert 15 < sum(clock.slept_s) < 20
 
 
-def test_another_end_of_patience() -> None:
+def test_until_sets_a_new_deadline_for_store_retries() -> None:
     outage, clock = Outage(park_first=5), SteppedClock()
     impatient = opened(outage.store, clock, until_s=clock.now_s)
     with pytest.raises(StoreUnavailable):
@@ -142,7 +142,7 @@ def test_another_end_of_patience() -> None:
     assert impatient.until(clock.now_s + 60).park_first(record(0), "boom", 1) is First.PARKED
 
 
-def test_who_lost_the_lease_is_told() -> None:
+def test_parking_without_the_lease_raises_lost_ownership() -> None:
     store = MemoryParkingStore(owns=lambda check: False)
     late = opened(store, owner_check=lambda shard_id: {"TableName": "leases"})
     with pytest.raises(LostOwnership):
@@ -152,7 +152,7 @@ def test_who_lost_the_lease_is_told() -> None:
     assert places(store) == []
 
 
-def test_a_store_that_hangs_is_left_in_time() -> None:
+def test_a_hanging_store_call_is_abandoned_at_the_deadline() -> None:
     """An invocation has to answer before its time-out, whatever DynamoDB does."""
     clock = SteppedClock(0)
     with (
@@ -163,7 +163,7 @@ def test_a_store_that_hangs_is_left_in_time() -> None:
     assert clock.now_s == 5
 
 
-def test_who_comes_again_by_itself_tries_once() -> None:
+def test_a_lot_without_a_deadline_does_not_retry_a_store_call() -> None:
     outage = Outage(keys=1)
     with pytest.raises(StoreUnavailable):
         opened(outage.store, until_s=None).first_page()

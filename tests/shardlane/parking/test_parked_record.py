@@ -40,7 +40,7 @@ def came_back(parked: Parked) -> Record:
     return parked.record(parked.data or b"")
 
 
-def test_a_record_comes_back_as_it_went() -> None:
+def test_a_parked_record_is_restored_unchanged() -> None:
     record = EventRecords([entry(0, "alice", b"\xff\x00")]).record(0)
     parked = park(record)
     assert (parked.shard_id, parked.stream, parked.source_arn) == (

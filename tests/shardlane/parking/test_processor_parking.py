@@ -123,14 +123,18 @@ def test_a_healthy_batch_reads_once_and_writes_nothing(driver: Driver) -> None:
     assert outage.calls == ["keys"]
 
 
-def test_attempts_are_used_up_first(driver: Driver, store: MemoryParkingStore) -> None:
+def test_a_record_that_succeeds_on_its_last_attempt_is_not_parked(
+    driver: Driver, store: MemoryParkingStore
+) -> None:
     handler = Handler(0, times=2)
     assert driver.run(parking(store, attempts=3), event_of("aa"), handler)[0] is None
     assert handler.calls == [0, 0, 0, 1]
     assert store.keys(CONSUMER) == []
 
 
-def test_a_quarantined_key_is_not_handled(driver: Driver, store: MemoryParkingStore) -> None:
+def test_records_of_a_parked_key_are_parked_without_a_handler_call(
+    driver: Driver, store: MemoryParkingStore
+) -> None:
     store.park_first(parked_key("a"), parked(-1, "a"))
     handler = Handler()
     result, processor = driver.run(parking(store), event_of("abab"), handler)
@@ -140,7 +144,7 @@ def test_a_quarantined_key_is_not_handled(driver: Driver, store: MemoryParkingSt
     assert (processor.outcome.parked, processor.outcome.failed) == (2, 0)
 
 
-def test_the_gate_of_another_consumer_says_nothing(
+def test_a_key_that_another_consumer_parked_is_still_handled(
     driver: Driver, store: MemoryParkingStore
 ) -> None:
     store.park_first(parked_key("a", consumer="shipping"), parked(-1, "a", consumer="shipping"))
@@ -149,7 +153,7 @@ def test_the_gate_of_another_consumer_says_nothing(
     assert handler.calls == [0]
 
 
-def test_a_quarantine_lifted_meanwhile_lets_the_records_run_in_order(driver: Driver) -> None:
+def test_records_run_in_order_if_their_key_is_lifted_during_the_batch(driver: Driver) -> None:
     memory = MemoryParkingStore()
     memory.park_first(parked_key("a"), parked(-1, "a"))
 
@@ -169,7 +173,7 @@ def test_a_quarantine_lifted_meanwhile_lets_the_records_run_in_order(driver: Dri
     assert asked == ["keys", "park_behind"]
 
 
-def test_a_record_that_is_in_the_lot_already_quarantines_its_key(driver: Driver) -> None:
+def test_a_record_that_is_already_in_the_lot_marks_its_key_as_parked(driver: Driver) -> None:
     # The invocation before parked 0 and died before its answer; its key is younger than our P0.
     memory = MemoryParkingStore()
 
@@ -184,7 +188,9 @@ def test_a_record_that_is_in_the_lot_already_quarantines_its_key(driver: Driver)
     assert lot_of(memory, "a") == [0, 1]
 
 
-def test_a_gate_that_somebody_else_made_quarantines_the_key(driver: Driver) -> None:
+def test_a_record_is_parked_behind_a_key_that_another_invocation_just_parked(
+    driver: Driver,
+) -> None:
     # Another record of the key was parked since our P0, by an invocation that is a zombie now.
     memory = MemoryParkingStore()
 
@@ -204,7 +210,7 @@ def store_reasons(store: MemoryParkingStore, key: str) -> list[tuple[str, int]]:
     return [(each.reason, each.attempts) for each in store.parked(CONSUMER, key_hash(key))]
 
 
-def test_a_gate_that_came_and_went_lets_the_record_be_tried_again(driver: Driver) -> None:
+def test_a_record_is_retried_if_its_key_is_parked_and_lifted_concurrently(driver: Driver) -> None:
     memory = MemoryParkingStore()
     came: list[str] = []
 
@@ -223,7 +229,7 @@ def test_a_gate_that_came_and_went_lets_the_record_be_tried_again(driver: Driver
     assert memory.keys(CONSUMER) == []
 
 
-def test_nothing_starts_while_the_quarantine_cannot_be_read(
+def test_no_record_starts_while_the_parked_keys_cannot_be_read(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("shardlane.batch.runner.STORE_TIMEOUT_S", 0.01)
@@ -240,7 +246,7 @@ def _short(context: Context) -> float:
     return 20.0
 
 
-def test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before() -> None:
+def test_reading_the_parked_keys_is_retried_until_the_margin() -> None:
     # If it were, the mapping's retries would be used up while the table is away.
     outage, clock = Outage(keys=10**6), SteppedClock()
     processor = KeyedBatchProcessor(on_failure=parking(outage.store), clock=clock)
@@ -250,7 +256,7 @@ def test_the_quarantine_is_asked_for_until_the_margin_and_not_given_up_before() 
 
 @pytest.mark.parametrize("call", ["keys", "park_first"])
 @pytest.mark.parametrize("handler_is_async", [False, True])
-def test_an_invocation_answers_in_time_although_the_store_never_does(
+def test_an_invocation_responds_in_time_although_the_store_hangs(
     call: str, handler_is_async: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def handle_async(record: Record) -> None:
@@ -266,7 +272,7 @@ def test_an_invocation_answers_in_time_although_the_store_never_does(
     assert "did not respond before the deadline" in caplog.text
 
 
-def test_a_store_that_comes_back_in_time_costs_only_time(driver: Driver) -> None:
+def test_parking_succeeds_after_transient_store_errors(driver: Driver) -> None:
     outage, handler = Outage(keys=2, park_first=1, late_park_behind=1), Handler(0)
     result, _ = driver.run(parking(outage.store), event_of("aab"), handler)
     assert result is None
@@ -289,7 +295,7 @@ def test_a_record_that_cannot_be_parked_holds_up_the_shard(
         assert any("cannot park: StoreUnavailable" in reason for reason in reasons)
 
 
-def test_a_lot_that_is_not_set_up_ends_the_invocation_before_anything_starts(
+def test_a_misconfigured_lot_fails_the_invocation_before_any_record_starts(
     driver: Driver,
 ) -> None:
     def forbidden(name: str) -> None:
@@ -316,7 +322,9 @@ def test_a_handler_may_park_although_its_policy_stops(
     assert lot_of(store, "a") == [0]
 
 
-def test_policies_by_class(driver: Driver, store: MemoryParkingStore) -> None:
+def test_the_exception_class_selects_park_drop_or_stop(
+    driver: Driver, store: MemoryParkingStore
+) -> None:
     policies = {
         Exception: parking(store),
         KeyError: FailurePolicy.drop(),
@@ -388,7 +396,7 @@ def test_an_outage_parks_one_key_and_later_batches_share_the_credit(driver, stor
     assert len(store.keys(CONSUMER)) == 1
 
 
-def test_successes_pay_for_parking_any_failure(store):
+def test_successes_earn_credit_to_park_outage_errors(store):
     letters = "".join(chr(ord("A") + number) for number in range(40))
     handler = Handler(*range(0, 40, 2), error=ConnectionError())
     result, processor = Driver("inline").run(parking(store), event_of(letters), handler)
@@ -414,7 +422,7 @@ def test_dropping_is_limited_while_nothing_succeeds(driver, error, dropped):
     assert processor.outcome.dropped == dropped
 
 
-def test_what_a_handler_drops_itself_is_never_held_back(driver: Driver) -> None:
+def test_an_explicit_drop_is_not_subject_to_the_drop_limit(driver: Driver) -> None:
     handler = Handler(*range(10), error=Drop("obsolete"))
     result, processor = driver.run(FailurePolicy.stop(), event_of("abcdefghij"), handler)
     assert result is None
@@ -427,7 +435,7 @@ def test_the_bound_on_new_keys_can_be_set(driver: Driver, store: MemoryParkingSt
     assert len(store.keys(CONSUMER)) == 1
 
 
-def test_nothing_new_is_parked_when_many_keys_are_quarantined(
+def test_no_new_key_is_parked_once_max_parked_keys_is_reached(
     driver: Driver, store: MemoryParkingStore
 ) -> None:
     for number, key in enumerate("xy"):
@@ -501,7 +509,7 @@ def test_a_handler_that_started_late_is_delivered_again_and_not_parked(
     assert lot_of(store, "b") == []
 
 
-def test_a_hanging_handler_whose_key_is_quarantined_by_then_is_parked_behind(
+def test_a_hung_record_is_parked_behind_a_key_that_was_parked_meanwhile(
     store: MemoryParkingStore,
 ) -> None:
     clock, release = SteppedClock(), threading.Event()
@@ -519,7 +527,7 @@ def test_a_hanging_handler_whose_key_is_quarantined_by_then_is_parked_behind(
     assert lot_of(store, "a") == [-1, 0]
 
 
-def test_a_handler_that_fails_after_the_answer_parks_nothing(store: MemoryParkingStore) -> None:
+def test_a_handler_that_fails_after_the_response_parks_nothing(store: MemoryParkingStore) -> None:
     clock, release = SteppedClock(), threading.Event()
 
     def handler(record: Record) -> None:

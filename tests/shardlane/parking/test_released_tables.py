@@ -126,7 +126,9 @@ def test_the_first_releases_redrive_command_is_served(handler, result, decorated
 @pytest.mark.parametrize(
     ("position", "holder", "until_ms"), [(0, "other", 10**13), (0, "old", 1), (1, "old", 10**13)]
 )
-def test_that_command_needs_the_hold_and_the_first_record(position, holder, until_ms):
+def test_the_first_releases_redrive_command_requires_the_hold_and_the_first_record(
+    position, holder, until_ms
+):
     store = lot_with(0, 1)
     store.acquire(parked_key(), "old", 0, until_ms)
     with pytest.raises(RedriveRefused):

@@ -105,14 +105,14 @@ def test_an_outage_parks_few_keys_in_an_hour():
     assert 40 <= len(parked_names(billing)) <= 50
 
 
-def test_successes_pay_for_parking():
+def test_successes_earn_credit_for_parking():
     billing = Billing(MemoryParkingStore(), raising(ConnectionError(), "down"))
     keys = [key for pair in zip(names(200, "down"), names(200), strict=True) for key in pair]
     assert reported(billing.invoke(batch(keys))) is None
     assert len(parked_names(billing)) == 200
 
 
-def test_successes_between_attempts_pay_for_parking():
+def test_successes_between_attempts_earn_credit_for_parking():
     billing = with_policy(
         lambda lot: FailurePolicy.park(lot, backoff=Backoff(10, 1, 10)),
         raising(ConnectionError(), "down"),
@@ -121,7 +121,7 @@ def test_successes_between_attempts_pay_for_parking():
     assert reported(billing.invoke(batch(keys))) is None
 
 
-def test_time_never_pays_for_dropping():
+def test_elapsed_time_earns_no_credit_for_dropping():
     billing = with_policy(lambda lot: FailurePolicy.drop(), broken)
     assert reported(billing.invoke(batch(names(400)))) == 100
     billing.clock.now_s += 3_600
@@ -165,7 +165,7 @@ def test_an_explicit_stop_for_outages_parks_nothing():
 # Choosing keys
 
 
-def test_a_new_key_is_tried_before_many_slow_hopeless_ones():
+def test_a_new_key_is_tried_before_many_slow_keys_that_keep_failing():
     billing = Billing(lot_with(0, keys=names(300)))
     taking(billing, 20, raising(RuntimeError(), "key"))
     billing.store.park_first(parked_key(since_ms=2 * 10**12), parked(0))
@@ -232,7 +232,7 @@ def test_stale_hints_and_a_damaged_sweep_state_are_repaired():
     assert json.loads(store.sweep_state(CONSUMER))["complete"]["keys"] == 150
 
 
-def test_a_process_killer_does_not_starve_the_keys_that_shared_its_claim():
+def test_a_key_that_kills_the_process_does_not_starve_the_others_of_its_claim():
     billing = Billing(lot_with(0, 1, keys=names(30)))
     killer = billing.store.keys(CONSUMER)[10].key
 
@@ -247,7 +247,7 @@ def test_a_process_killer_does_not_starve_the_keys_that_shared_its_claim():
     assert parked_names(billing) == {killer}
 
 
-def test_a_known_process_killer_runs_after_other_keys_and_after_the_metrics(capsys):
+def test_a_key_that_crashed_before_runs_after_other_keys_and_after_the_metrics(capsys):
     store = lot_with(0, keys=names(5))
     store.park_first(parked_key(reason="ProcessCrashed: twice", since_ms=1), parked(0))
     billing = Billing(store, raising(Killed(), "alice"))
@@ -320,7 +320,7 @@ def test_a_late_lone_record_is_parked_after_two_crashes():
     assert parked_names(billing) == {"a"}
 
 
-def test_the_killer_in_an_aggregate_is_parked_after_one_more_crash():
+def test_a_crashing_record_in_an_aggregate_is_parked_after_one_more_crash():
     billing = Billing(MemoryParkingStore(), raising(Killed(), "alice"))
     data = packed([("bob", b"1"), ("alice", b"2"), ("alice", b"3"), ("carol", b"4")])
     billing.clock.now_s += 31
@@ -340,7 +340,7 @@ def test_attempts_that_end_are_not_taken_for_crashes():
     assert deliveries_until_settled(billing, batch("a")) is None
 
 
-def test_a_punctual_lone_record_costs_no_write():
+def test_a_single_record_that_is_not_late_costs_no_write():
     calls = []
     Billing(hooked(MemoryParkingStore(), calls.append)).invoke(batch("a"))
     assert calls == ["keys"]

@@ -3,7 +3,7 @@ from random import Random
 from shardlane.parking.sorted_map import SortedMap
 
 
-def test_it_agrees_with_a_sorted_dict_across_chunks():
+def test_a_sorted_map_agrees_with_a_sorted_dict_across_chunks():
     random, ours, expected = Random(1), SortedMap(), {}
     for step in range(24_000):
         key = f"{random.randrange(4_000):04}"

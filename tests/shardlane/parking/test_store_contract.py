@@ -98,13 +98,13 @@ def test_park_first_does_not_replace_a_parked_key(held: ParkingStore) -> None:
     assert held.parked(CONSUMER, ALICE) == [parked(0)]
 
 
-def test_park_behind_moves_the_version(with_alice: ParkingStore) -> None:
+def test_park_behind_increments_the_version(with_alice: ParkingStore) -> None:
     assert with_alice.park_behind(CONSUMER, ALICE, [parked(1), parked(2)]) == Behind()
     assert with_alice.parked(CONSUMER, ALICE) == [parked(0), parked(1), parked(2)]
     assert with_alice.key(CONSUMER, ALICE) == parked_key(version=2, count=3)
 
 
-def test_park_behind_takes_as_many_records_as_it_says(with_alice: ParkingStore) -> None:
+def test_park_behind_accepts_the_maximum_number_of_records(with_alice: ParkingStore) -> None:
     records = [parked(position) for position in range(1, 1 + MOST_BEHIND)]
     assert with_alice.park_behind(CONSUMER, ALICE, records) == Behind()
     assert len(with_alice.parked(CONSUMER, ALICE)) == 1 + MOST_BEHIND
@@ -128,7 +128,7 @@ def test_park_behind_parks_nothing_without_a_parked_key(store: ParkingStore) -> 
 # The owner check of a long-running consumer
 
 
-def test_who_does_not_own_the_lease_parks_nothing(with_alice: ParkingStore) -> None:
+def test_parking_is_refused_if_the_owner_check_fails(with_alice: ParkingStore) -> None:
     answer = with_alice.park_first(parked_key("bob"), parked(1, "bob"), ME_OWNS)
     assert answer is First.NOT_OWNER
     assert with_alice.park_behind(CONSUMER, ALICE, [parked(1)], ME_OWNS) == Behind(not_owner=True)
@@ -148,7 +148,7 @@ def test_a_hold_needs_a_parked_key(store: ParkingStore) -> None:
     assert store.key(CONSUMER, ALICE) is None
 
 
-def test_a_hold_that_lasts_is_not_taken(held: ParkingStore) -> None:
+def test_an_unexpired_hold_cannot_be_acquired(held: ParkingStore) -> None:
     assert held.acquire(HELD, "other", 5_000, 9_000) is None
 
 
@@ -156,7 +156,7 @@ def test_a_hold_that_ran_out_is_taken(held: ParkingStore) -> None:
     assert held.acquire(HELD, "other", 5_001, 9_000)
 
 
-def test_a_hold_whose_answer_was_lost_is_taken_again(held: ParkingStore) -> None:
+def test_a_holder_can_acquire_its_hold_again_after_a_lost_response(held: ParkingStore) -> None:
     assert held.acquire(parked_key(), "me", 1_000, 5_000) == HELD
 
 
@@ -185,7 +185,7 @@ def test_every_page_of_a_lot_is_read(with_alice: ParkingStore) -> None:
     assert with_alice.parked(CONSUMER, ALICE) == [parked(0), *records]
 
 
-def test_a_key_is_lifted(held: ParkingStore) -> None:
+def test_lift_removes_an_empty_held_key(held: ParkingStore) -> None:
     held.remove(parked(0))
     assert held.lift(HELD)
     assert held.key(CONSUMER, ALICE) is None
@@ -202,19 +202,19 @@ def test_lifting_needs_the_version_that_was_read(held: ParkingStore) -> None:
     assert held.lift(replace(HELD, version=2))
 
 
-def test_the_end_of_a_hold_moves(held: ParkingStore) -> None:
+def test_extend_moves_the_expiry_of_a_hold(held: ParkingStore) -> None:
     held.park_behind(CONSUMER, ALICE, [parked(1)])
     now = replace(HELD, hold_until_ms=7_000, version=2, count=2)
     assert held.extend(HELD, 7_000) == now
     assert held.key(CONSUMER, ALICE) == now
 
 
-def test_who_lost_the_hold_cannot_extend_it(held: ParkingStore) -> None:
+def test_only_the_holder_can_extend_a_hold(held: ParkingStore) -> None:
     assert held.extend(replace(HELD, holder="other"), 7_000) is None
     assert held.key(CONSUMER, ALICE) == HELD
 
 
-def test_a_hold_is_given_up_by_who_has_it(held: ParkingStore) -> None:
+def test_only_the_holder_can_release_a_hold(held: ParkingStore) -> None:
     assert not held.release(replace(HELD, holder="other"))
     assert held.key(CONSUMER, ALICE) == HELD
     assert held.release(replace(HELD, tries=TRIED))
@@ -259,7 +259,7 @@ def test_a_payload_comes_back_whatever_its_size(with_alice: ParkingStore) -> Non
     assert with_alice.remove(found[1])
 
 
-def test_every_field_comes_back(with_alice: ParkingStore) -> None:
+def test_a_parked_record_is_read_back_with_every_field(with_alice: ParkingStore) -> None:
     record = parked(
         1,
         sequence_number=sequence(1),

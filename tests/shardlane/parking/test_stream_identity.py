@@ -20,7 +20,9 @@ from tests.support.entries import CONSUMER_ARN, STREAM_ARN, entry
         ({"arn": STREAM_ARN.replace("123456789012", "210987654321")}, False),
     ],
 )
-def test_same_position_and_payload(dynamodb, other, is_replay, caplog):
+def test_a_record_is_a_replay_only_if_its_stream_and_arrival_time_also_match(
+    dynamodb, other, is_replay, caplog
+):
     for fields in ({}, other, other):
         Billing(dynamodb, broken).invoke({"Records": [entry(0, "alice", **fields)]})
     assert dynamodb.depth(CONSUMER, ALICE) == (1 if is_replay else 2)

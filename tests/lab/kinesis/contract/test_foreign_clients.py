@@ -117,19 +117,19 @@ def javascript(scenario: str, served: Running) -> dict[str, Any]:
     return seen
 
 
-def test_javascript_puts_and_gets(served: Running) -> None:
+def test_javascript_sdk_puts_and_gets_records(served: Running) -> None:
     seen = javascript("putAndGet", served)
     assert seen["data"] == ["one", "two", "three"]
     assert (seen["shard"], seen["failed"], seen["behind"]) == (SHARD_0, 0, 0)
     assert seen["arrival"] == EPOCH_MS
 
 
-def test_javascript_gets_an_answer_larger_than_its_window(served: Running) -> None:
+def test_javascript_sdk_reads_a_response_larger_than_its_http2_window(served: Running) -> None:
     """Its HTTP/2 window is 64 KiB, and it says GOAWAY before it has read the body."""
     assert javascript("largeAnswer", served) == {"bytes": 900_000}
 
 
-def test_javascript_subscribes(served: Running) -> None:
+def test_javascript_sdk_receives_records_from_a_subscription(served: Running) -> None:
     assert javascript("subscribe", served) == {"data": ["one", "two"]}
 
 
@@ -142,7 +142,7 @@ def test_javascript_sees_the_end_of_a_shard(served: Running) -> None:
     }
 
 
-def test_javascript_is_throttled(served: Running) -> None:
+def test_javascript_sdk_receives_throttling_errors(served: Running) -> None:
     throttled = "ProvisionedThroughputExceededException"
     assert javascript("throttling", served)["outcomes"] == ["ok"] * 5 + [throttled] * 2
 

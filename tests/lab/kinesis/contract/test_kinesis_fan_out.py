@@ -229,7 +229,7 @@ def test_a_refused_call_does_not_postpone_the_takeover(service: Service) -> None
     assert refused == 4
 
 
-def test_consumers_and_shards_do_not_disturb_each_other(service: Service) -> None:
+def test_subscriptions_are_independent_per_consumer_and_shard(service: Service) -> None:
     """SubscribeToShard: the limits are per registered consumer and per shard."""
     create(service, shards=2)
     one, two = register(service, "one"), register(service, "two")
@@ -306,7 +306,9 @@ def test_lag_is_the_age_of_the_next_record(make_service: MakeService) -> None:
 
 
 @pytest.mark.parametrize("kind", ["AFTER_SEQUENCE_NUMBER", "AT_SEQUENCE_NUMBER"])
-def test_a_subscription_goes_on_from_the_continuation(service: Service, kind: str) -> None:
+def test_subscription_resumes_from_the_continuation_sequence_number(
+    service: Service, kind: str
+) -> None:
     """SubscribeToShardEvent: ContinuationSequenceNumber, "Use this as SequenceNumber in the next
     call to SubscribeToShard". It is the last record's number where there is one: AT it, that
     record comes again."""
@@ -403,7 +405,7 @@ def test_a_consumer_is_deleting_and_then_gone(make_service: MakeService) -> None
         service.call("DescribeStreamConsumer", ConsumerARN=consumer)
 
 
-def test_what_retention_removes_before_it_is_pushed_is_gone(make_service: MakeService) -> None:
+def test_record_that_expires_before_its_push_is_not_delivered(make_service: MakeService) -> None:
     """A record older than the retention period is not accessible to anybody."""
     day_ms = 24 * 3_600_000
     limits = Limits(subscription_life_s=None)

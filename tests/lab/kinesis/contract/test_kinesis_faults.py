@@ -53,7 +53,7 @@ def broken_feed(make_service: MakeService, fault: Fault) -> tuple[Service, Event
     ],
 )
 @pytest.mark.parametrize("reset", [True, False])
-def test_a_subscription_breaks(
+def test_subscription_faults_end_the_event_stream_with_the_expected_error(
     make_service: MakeService,
     kind: FaultKind,
     seen: list[bytes],
@@ -69,7 +69,7 @@ def test_a_subscription_breaks(
     assert code == (in_boto3 if isinstance(service, ServiceThroughBoto3) else in_process)
 
 
-def test_a_broken_subscription_can_be_taken_up_again(make_service: MakeService) -> None:
+def test_broken_subscription_can_be_resumed_without_loss(make_service: MakeService) -> None:
     """From the last record that came, nothing is lost."""
     fault = Fault(kind=FaultKind.CUT_INSIDE_FRAME, after=1, times=1)
     service, feed = broken_feed(make_service, fault)
@@ -86,7 +86,9 @@ def test_a_broken_subscription_can_be_taken_up_again(make_service: MakeService) 
     service.until(lambda: received(again) == [b"2"])
 
 
-def test_a_silent_subscription_says_nothing_not_even_its_end(make_service: MakeService) -> None:
+def test_silence_fault_stops_events_without_ending_the_subscription(
+    make_service: MakeService,
+) -> None:
     service, feed = broken_feed(make_service, Fault(kind=FaultKind.SILENCE, after=1))
     for _ in range(4):
         service.advance(100)
@@ -97,7 +99,7 @@ def test_a_silent_subscription_says_nothing_not_even_its_end(make_service: MakeS
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # botocore forgets the connection it refuses
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_an_exception_may_come_first(make_service: MakeService) -> None:
+def test_exception_first_fault_replaces_the_initial_response(make_service: MakeService) -> None:
     """Where ``initial-response`` belongs: botocore cannot parse that."""
     service = make_service()
     create(service)
@@ -114,7 +116,7 @@ def test_an_exception_may_come_first(make_service: MakeService) -> None:
     assert feed.error.code == "InternalFailureException"
 
 
-def test_throttling_comes_in_bursts(make_service: MakeService) -> None:
+def test_throttle_fault_with_a_burst_rejects_consecutive_calls(make_service: MakeService) -> None:
     throttle = Fault(kind=FaultKind.THROTTLE, operation="GetRecords", after=1, times=3, burst=3)
     service = make_service(faults=FaultPlan((throttle,)))
     create(service)
@@ -141,7 +143,7 @@ def test_entries_of_a_batch_are_throttled_one_by_one(make_service: MakeService) 
     assert len(read(service, iterator(service))["Records"]) == 100 - len(failed)
 
 
-def test_a_call_fails_inside_the_service(make_service: MakeService) -> None:
+def test_internal_error_fault_fails_a_call(make_service: MakeService) -> None:
     fault = Fault(kind=FaultKind.INTERNAL_ERROR, operation="PutRecord", times=1)
     service = make_service(faults=FaultPlan((fault,)))
     create(service)
@@ -160,7 +162,7 @@ def test_an_iterator_expires_early(make_service: MakeService) -> None:
     read(service, position)
 
 
-def test_polled_records_come_again(make_service: MakeService) -> None:
+def test_duplicate_fault_repeats_polled_records(make_service: MakeService) -> None:
     fault = Fault(kind=FaultKind.DUPLICATE, records=2, times=1)
     service = make_service(faults=FaultPlan((fault,)))
     create(service)
@@ -174,7 +176,7 @@ def test_polled_records_come_again(make_service: MakeService) -> None:
     assert data(third["Records"]) == []
 
 
-def test_pushed_records_come_again(make_service: MakeService) -> None:
+def test_duplicate_fault_repeats_pushed_records(make_service: MakeService) -> None:
     fault = Fault(kind=FaultKind.DUPLICATE, consumer="efo", records=2, times=1)
     service = make_service(faults=FaultPlan((fault,)))
     create(service)
@@ -184,7 +186,7 @@ def test_pushed_records_come_again(make_service: MakeService) -> None:
     service.until(lambda: received(feed) == [b"0", b"1", b"2", b"1", b"2"])
 
 
-def test_the_clock_that_stamps_arrivals_is_off(make_service: MakeService) -> None:
+def test_clock_skew_fault_shifts_arrival_timestamps(make_service: MakeService) -> None:
     fault = Fault(kind=FaultKind.CLOCK_SKEW, ms=-250, after=1, times=1)
     service = make_service(faults=FaultPlan((fault,)))
     create(service)
@@ -198,7 +200,9 @@ def test_the_clock_that_stamps_arrivals_is_off(make_service: MakeService) -> Non
     assert len(read(service, at_first)["Records"]) == 3
 
 
-def test_an_answer_is_lost_after_the_call_was_carried_out(make_service: MakeService) -> None:
+def test_lost_answer_fault_drops_the_response_after_the_write_is_applied(
+    make_service: MakeService,
+) -> None:
     """A producer that sends again writes the record twice."""
     fault = Fault(kind=FaultKind.LOST_ANSWER, operation="PutRecord", times=1)
     service = make_service(faults=FaultPlan((fault,)))
@@ -209,7 +213,7 @@ def test_an_answer_is_lost_after_the_call_was_carried_out(make_service: MakeServ
     assert data(read(service, iterator(service))["Records"]) == [b"1", b"1"]
 
 
-def test_a_rule_holds_only_where_it_says(make_service: MakeService) -> None:
+def test_fault_rule_applies_only_to_its_stream(make_service: MakeService) -> None:
     rule = Fault(kind=FaultKind.INTERNAL_ERROR, stream="other", operation="PutRecord")
     service = make_service(faults=FaultPlan((rule,)))
     create(service)

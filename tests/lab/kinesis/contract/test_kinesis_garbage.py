@@ -96,7 +96,7 @@ def fuzz_round(threads: LoopThread, garbage: Garbage, seed: int) -> list[int]:
 
 
 @pytest.mark.long("some seconds of fuzzing")
-def test_calls_that_make_no_sense_get_the_services_error(threads: LoopThread) -> None:
+def test_fuzzed_requests_get_service_errors(threads: LoopThread) -> None:
     seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
     garbage, statuses = Garbage(seed), list[int]()
     deadline_s = time.monotonic() + SECONDS * 0.75
@@ -150,6 +150,6 @@ async def fuzz_bytes(seed: int, seconds: float, caplog: pytest.LogCaptureFixture
 
 
 @pytest.mark.long("a share of the fuzzing")
-def test_bytes_that_are_no_http_end_the_connection(caplog: pytest.LogCaptureFixture) -> None:
+def test_fuzzed_non_http_bytes_close_the_connection(caplog: pytest.LogCaptureFixture) -> None:
     seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
     assert asyncio.run(fuzz_bytes(seed, SECONDS * 0.25, caplog)) > 100

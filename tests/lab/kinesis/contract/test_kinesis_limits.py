@@ -197,12 +197,12 @@ def test_a_limit_refuses_and_can_be_switched_off(make_service: MakeService, case
     case.scene(service(None))
 
 
-def test_every_limit_that_can_be_switched_off_is_tried_here() -> None:
+def test_cases_cover_every_limit_that_can_be_disabled() -> None:
     switchable = {each.name for each in fields(Limits) if "None" in str(each.type)}
     assert {case.limit for case in CASES} == switchable
 
 
-def test_sizes_of_an_answer_have_a_bound_of_their_own(make_service: MakeService) -> None:
+def test_record_and_byte_limits_of_get_records_are_configurable(make_service: MakeService) -> None:
     """Not switched off but set: how much one GetRecords answers."""
     service = make_service(limits=Limits(records_per_read=2))
     puts(service)

@@ -45,7 +45,9 @@ def test_a_page_has_1000_shards_by_default(service: Service) -> None:
         {"ShardFilter": {"Type": "AT_LATEST"}},
     ],
 )
-def test_a_token_comes_alone(service: Service, beside: dict[str, Any]) -> None:
+def test_next_token_cannot_be_combined_with_other_parameters(
+    service: Service, beside: dict[str, Any]
+) -> None:
     """NextToken: "You can't specify this parameter if you specify the … parameter"; boto3's own
     paginator sends the stream's name with it and fails."""
     create(service, shards=3)
@@ -55,7 +57,7 @@ def test_a_token_comes_alone(service: Service, beside: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("token", ["x", "AAAA", "🔑" * 100])
-def test_a_token_that_nobody_issued_is_invalid(service: Service, token: str) -> None:
+def test_unknown_next_token_is_rejected(service: Service, token: str) -> None:
     create(service)
     with pytest.raises(Refused, match="InvalidArgumentException: The NextToken is invalid"):
         service.call("ListShards", NextToken=token)
@@ -79,7 +81,7 @@ def test_a_listing_starts_after_a_shard(service: Service) -> None:
     ]
 
 
-def test_filters_by_time_and_position(service: Service) -> None:
+def test_shard_filters_select_by_time_and_position(service: Service) -> None:
     """ShardFilter: each of its types, on a shard that was split after an hour."""
     create(service)
     born = dt.datetime.fromtimestamp(service.now_ms / 1000, dt.UTC)
@@ -123,7 +125,7 @@ def test_a_filter_holds_on_every_page(service: Service) -> None:
         {"Type": "AT_LATEST", "Timestamp": dt.datetime.fromtimestamp(0, dt.UTC)},
     ],
 )
-def test_a_filter_has_what_its_type_needs_and_nothing_else(
+def test_shard_filter_with_missing_or_extra_fields_is_rejected(
     service: Service, chosen: dict[str, Any]
 ) -> None:
     """ShardFilter: "This property can only be used if …"."""

@@ -43,7 +43,7 @@ def passed_calls(service: Service, position: str, calls: int, apart_s: float) ->
     return passed
 
 
-def test_a_shard_answers_5_reads_a_second(service: Service) -> None:
+def test_shard_allows_5_reads_per_second(service: Service) -> None:
     """GetRecords: "Each shard can support up to five read transactions per second"."""
     create(service)
     position = iterator(service)
@@ -70,7 +70,7 @@ def test_each_shard_has_read_limits_of_its_own(service: Service) -> None:
     assert passed_calls(service, iterator(service, shard=SHARD_1), 6, 0) == 5
 
 
-def test_an_answer_has_up_to_10000_records(make_service: MakeService) -> None:
+def test_get_records_returns_at_most_10000_records(make_service: MakeService) -> None:
     """GetRecords: "The maximum number of records that can be returned per call is 10,000"."""
     service = make_service(limits=Limits(write_records_per_s=None))
     create(service)
@@ -85,7 +85,7 @@ def test_an_answer_has_up_to_10000_records(make_service: MakeService) -> None:
         read(service, iterator(service), Limit=10_001)
 
 
-def test_after_an_answer_of_10_mebibytes_reads_throttle_for_5_seconds(
+def test_reads_are_throttled_for_5_seconds_after_a_10_mebibyte_response(
     make_service: MakeService,
 ) -> None:
     """GetRecords: "If a call returns this amount of data, subsequent calls made within the next
@@ -103,7 +103,7 @@ def test_after_an_answer_of_10_mebibytes_reads_throttle_for_5_seconds(
     assert len(read(service, answer["NextShardIterator"])["Records"]) == 1
 
 
-def test_a_shard_gives_2_mebibytes_a_second(make_service: MakeService) -> None:
+def test_shard_allows_reads_of_2_mebibytes_per_second(make_service: MakeService) -> None:
     """GetRecords: "a maximum total data read rate of 2 MiB per second" per shard."""
     service = make_service(limits=Limits(write_bytes_per_s=None))
     create(service)
@@ -144,7 +144,7 @@ def test_an_iterator_can_be_used_again(service: Service) -> None:
 
 
 @pytest.mark.parametrize("text", ["x", "AAAAAAAAAAE=", "🔑", "a" * 512])
-def test_an_iterator_that_nobody_issued_is_invalid(service: Service, text: str) -> None:
+def test_unknown_shard_iterator_is_rejected(service: Service, text: str) -> None:
     """GetRecords, errors: InvalidArgumentException."""
     create(service)
     with pytest.raises(Refused, match=r"InvalidArgumentException: Invalid ShardIterator"):
@@ -219,7 +219,7 @@ def test_a_starting_point_that_is_missing_is_refused(service: Service, kind: str
 
 
 @pytest.mark.parametrize("kind", ["TRIM_HORIZON", "LATEST"])
-def test_a_sequence_number_beside_a_type_without_one_is_refused(
+def test_sequence_number_is_rejected_for_iterator_types_that_take_none(
     service: Service, kind: str
 ) -> None:
     create(service)
@@ -230,7 +230,7 @@ def test_a_sequence_number_beside_a_type_without_one_is_refused(
         subscribe(service, register(service), kind, SequenceNumber=number)
 
 
-def test_a_number_of_another_shard_is_refused(service: Service) -> None:
+def test_sequence_number_of_another_shard_is_rejected(service: Service) -> None:
     """GetShardIterator: "invalid because it did not come from this stream"."""
     create(service, shards=2)
     number = put(service, ExplicitHashKey="0")["SequenceNumber"]
@@ -291,7 +291,7 @@ def test_millis_behind_latest_is_the_age_of_the_next_unread_record(service: Serv
     assert read(service, answer["NextShardIterator"])["MillisBehindLatest"] == 0
 
 
-def test_a_dry_run_reads_nothing_and_uses_up_nothing(service: Service) -> None:
+def test_dry_run_returns_no_records_and_uses_no_read_quota(service: Service) -> None:
     """GetShardIterator and GetRecords: DryRun."""
     create(service)
     put(service)
@@ -313,7 +313,7 @@ def test_an_iterator_reads_its_own_stream_only(service: Service) -> None:
 
 
 @pytest.mark.parametrize("kind", ["AT_SEQUENCE_NUMBER", "AFTER_SEQUENCE_NUMBER"])
-def test_a_number_that_was_not_given_out_yet_is_refused(service: Service, kind: str) -> None:
+def test_unissued_sequence_number_is_rejected(service: Service, kind: str) -> None:
     """GetShardIterator: StartingSequenceNumber is one that a put returned."""
     create(service)
     number = put(service)["SequenceNumber"]

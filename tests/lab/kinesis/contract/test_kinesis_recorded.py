@@ -51,7 +51,7 @@ def test_a02_a_stream_without_a_shard_count_has_four_shards(service: Service) ->
         assert set(shard["SequenceNumberRange"]) == {"StartingSequenceNumber"}
 
 
-def test_a03_a_new_stream_has_these_defaults(service: Service) -> None:
+def test_a03_a_new_stream_has_the_recorded_defaults(service: Service) -> None:
     create(service)
     described = service.call("DescribeStream", StreamName=STREAM)["StreamDescription"]
     (shard,) = described.pop("Shards")
@@ -107,7 +107,9 @@ def test_a06_one_write_is_one_event_and_an_open_shard_has_no_children(service: S
 
 
 @pytest.mark.parametrize("position", ["a07 before the stream existed", "a08 the shard's start"])
-def test_a07_a08_a_subscription_starts_where_no_record_is(service: Service, position: str) -> None:
+def test_a07_a08_a_subscription_can_start_before_the_first_record(
+    service: Service, position: str
+) -> None:
     create(service)
     start = shards(service)[0]["SequenceNumberRange"]["StartingSequenceNumber"]
     if position.startswith("a07"):
@@ -128,7 +130,7 @@ def test_a09_data_comes_back_unchanged(service: Service) -> None:
     assert data(read(service, iterator(service))["Records"]) == texts
 
 
-def test_a11_every_answer_brings_a_new_iterator_also_when_nothing_was_read(
+def test_a11_every_response_has_a_new_iterator_even_without_records(
     service: Service,
 ) -> None:
     create(service)
@@ -138,7 +140,7 @@ def test_a11_every_answer_brings_a_new_iterator_also_when_nothing_was_read(
     assert len(set(seen)) == 4
 
 
-def test_a12_an_iterator_may_stand_in_quotes(service: Service) -> None:
+def test_a12_a_quoted_iterator_is_accepted(service: Service) -> None:
     create(service)
     put(service, data=b"quoted")
     assert data(read(service, f'"{iterator(service)}"')["Records"]) == [b"quoted"]

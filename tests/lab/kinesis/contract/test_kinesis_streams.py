@@ -67,7 +67,9 @@ def test_a_deleted_stream_is_deleting_and_then_gone(make_service: MakeService) -
     service.call("CreateStream", StreamName=STREAM, ShardCount=1)  # the name is free again
 
 
-def test_a_stream_with_consumers_is_deleted_only_when_told_so(service: Service) -> None:
+def test_deleting_a_stream_with_consumers_requires_enforce_consumer_deletion(
+    service: Service,
+) -> None:
     """DeleteStream: "EnforceConsumerDeletion: If this parameter is unset … and the stream has
     registered consumers, the call … fails with a ResourceInUseException"."""
     made = create(service)
@@ -78,7 +80,7 @@ def test_a_stream_with_consumers_is_deleted_only_when_told_so(service: Service) 
     assert service.call("ListStreams")["StreamNames"] == []
 
 
-def test_a_name_is_taken_once(service: Service) -> None:
+def test_duplicate_stream_name_is_rejected(service: Service) -> None:
     """CreateStream, errors: ResourceInUseException."""
     create(service)
     with pytest.raises(Refused, match=r"ResourceInUseException.*already exists"):
@@ -111,7 +113,7 @@ def test_an_arn_of_another_region_or_account_is_not_found(service: Service) -> N
             service.call("DescribeStreamSummary", StreamARN=other)
 
 
-def test_the_summary_says_what_a_reader_needs(service: Service) -> None:
+def test_stream_summary_has_the_fields_that_consumers_need(service: Service) -> None:
     """DescribeStreamSummary: StreamDescriptionSummary."""
     create(service, shards=3)
     summary = service.call("DescribeStreamSummary", StreamName=STREAM)["StreamDescriptionSummary"]
@@ -164,7 +166,7 @@ def test_list_streams_shows_names_in_pages(service: Service) -> None:
         ("DecreaseStreamRetentionPeriod", 60, "can not be longer"),
     ],
 )
-def test_retention_is_between_24_and_8760_hours_and_moves_the_way_the_call_says(
+def test_retention_change_out_of_range_or_in_the_wrong_direction_is_rejected(
     service: Service, operation: str, hours: int, words: str
 ) -> None:
     """IncreaseStreamRetentionPeriod, DecreaseStreamRetentionPeriod: InvalidArgumentException."""
@@ -269,7 +271,7 @@ def test_on_demand_streams_are_not_resharded_by_hand(service: Service) -> None:
         ({"ShardCount": 1, "RecordDistributionStrategy": "AUTO"}, "needs a stream in ON_DEMAND"),
     ],
 )
-def test_a_stream_on_demand_counts_and_spreads_by_itself(
+def test_create_stream_rejects_settings_that_conflict_with_the_stream_mode(
     service: Service, settings: dict[str, Any], words: str
 ) -> None:
     """CreateStream: ShardCount, StreamModeDetails, RecordDistributionStrategy."""

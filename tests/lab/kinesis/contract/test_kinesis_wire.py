@@ -118,7 +118,7 @@ def test_a_wrong_request_gets_the_services_error(
     assert len(named["x-amzn-requestid"]) == 36
 
 
-def test_every_answer_tells_the_services_time(server: Server) -> None:
+def test_every_response_has_a_date_header_with_the_service_time(server: Server) -> None:
     """Clients correct their clocks by it: ``Date`` (RFC 9110, section 6.6.1)."""
     expected = dt.datetime.fromtimestamp(EPOCH_MS / 1000, dt.UTC).strftime(
         "%a, %d %b %Y %H:%M:%S GMT"
@@ -130,7 +130,7 @@ def test_every_answer_tells_the_services_time(server: Server) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE", "HEAD"])
-def test_only_post_is_a_call(server: Server, method: str) -> None:
+def test_methods_other_than_post_are_rejected(server: Server, method: str) -> None:
     status, _, _ = send(server, b"", {"X-Amz-Target": TARGET + "ListStreams"}, method)
     assert status == 400
 
@@ -166,7 +166,7 @@ def test_a_body_over_the_cap_is_refused(server: Server) -> None:
 
 
 @pytest.mark.parametrize("text", [b"hello\r\n\r\n", b"\x00\x01\x02", b"PRI * HTTP/3.0\r\n\r\n"])
-def test_what_is_not_http_is_refused(server: Server, text: bytes) -> None:
+def test_non_http_request_gets_a_400_and_a_closed_connection(server: Server, text: bytes) -> None:
     with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         raw.sendall(text)
         assert raw.recv(100).startswith(b"HTTP/1.1 400 ")
@@ -196,7 +196,7 @@ def test_requests_of_one_connection_are_answered_in_their_order(server: Server) 
     assert statuses == [b"200", b"400", b"200"]
 
 
-def test_a_large_body_may_wait_for_continue(server: Server) -> None:
+def test_expect_100_continue_is_supported(server: Server) -> None:
     """curl asks first: ``Expect: 100-continue``."""
     head = (
         f"POST / HTTP/1.1\r\nhost: x\r\nx-amz-target: {TARGET}ListStreams\r\n"
@@ -249,14 +249,14 @@ def h2_request(raw: socket.socket, target: str, body: bytes) -> tuple[dict[str, 
         raw.sendall(client.data_to_send())
 
 
-def test_http2_with_prior_knowledge_on_the_same_port(server: Server) -> None:
+def test_http2_with_prior_knowledge_is_served_on_the_same_port(server: Server) -> None:
     with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         headers, answer = h2_request(raw, "ListStreams", b"{}")
     assert headers[":status"] == "200"
     assert json.loads(answer)["StreamNames"] == []
 
 
-def test_an_http2_answer_larger_than_the_window_arrives_whole(server: Server) -> None:
+def test_http2_response_larger_than_the_window_arrives_complete(server: Server) -> None:
     call(server, "CreateStream", {"StreamName": "orders", "ShardCount": 1000})
     with closing(socket.create_connection(("127.0.0.1", server.port), timeout=60)) as raw:
         _, answer = h2_request(raw, "ListShards", b'{"StreamName": "orders"}')
@@ -409,7 +409,7 @@ def test_tls_offers_http2_first(threads: LoopThread, tmp_path: Path) -> None:
 # --- the admin route, and the server itself -----------------------------------------------------
 
 
-def test_faults_are_set_seen_and_cleared_while_it_runs(server: Server) -> None:
+def test_admin_route_sets_shows_and_clears_faults_at_runtime(server: Server) -> None:
     path = "/_shardlane/faults"
     plan = {"seed": 1, "fault": [{"kind": "internal-error", "operation": "ListStreams"}]}
     assert send(server, json.dumps(plan).encode(), {}, "PUT", path)[0] == 200
@@ -433,7 +433,7 @@ def test_a_wrong_fault_plan_is_refused_and_the_old_one_stays(server: Server) -> 
     ("method", "path", "status"),
     [("GET", "/_shardlane/fault", 404), ("POST", "/_shardlane/faults", 405)],
 )
-def test_what_the_admin_route_does_not_have(
+def test_admin_route_rejects_unknown_paths_and_methods(
     server: Server, method: str, path: str, status: int
 ) -> None:
     got, _, answer = send(server, b"", {}, method, path)
@@ -441,7 +441,7 @@ def test_what_the_admin_route_does_not_have(
     assert "_shardlane/faults" in answer.decode() or "PUT replaces" in answer.decode()
 
 
-def test_a_health_route_answers_when_the_server_does(server: Server) -> None:
+def test_health_route_returns_200(server: Server) -> None:
     assert send(server, b"", {}, "GET", "/_shardlane/health")[0] == 200
 
 
@@ -451,14 +451,14 @@ def late_by(server: Server, delay_ms: float) -> None:
     send(server, json.dumps({"fault": [rule]}).encode(), {}, "PUT", "/_shardlane/faults")
 
 
-def test_a_late_answer_comes_late(server: Server) -> None:
+def test_latency_fault_delays_the_response(server: Server) -> None:
     late_by(server, 150)
     started_s = time.monotonic()
     assert call(server, "ListStreams", {})[0] == 200
     assert time.monotonic() - started_s >= 0.15
 
 
-def test_a_late_answer_holds_up_no_other(server: Server) -> None:
+def test_delayed_response_does_not_block_other_requests(server: Server) -> None:
     late_by(server, 3_600_000)
     request = (
         f"POST / HTTP/1.1\r\nhost: x\r\nx-amz-target: {TARGET}ListStreams\r\n"
@@ -481,7 +481,7 @@ def test_a_busy_port_is_named(threads: LoopThread, server: Server) -> None:
         threads.run(other.start(server.port))
 
 
-def test_it_listens_on_one_address_only(server: Server) -> None:
+def test_server_listens_on_only_one_address(server: Server) -> None:
     """Not even on the other loopback addresses."""
     with pytest.raises(OSError, match=r"refused|assign|unreachable|timed out"):  # macOS drops it
         socket.create_connection(("127.0.0.2", server.port), timeout=5)

@@ -186,7 +186,7 @@ def test_one_wrong_entry_refuses_the_whole_batch(service: Service) -> None:
     assert read(service, iterator(service))["Records"] == []
 
 
-def test_a_number_for_ordering_must_have_been_given_out(service: Service) -> None:
+def test_sequence_number_for_ordering_must_have_been_issued(service: Service) -> None:
     """PutRecord: SequenceNumberForOrdering, "strictly increasing sequence numbers"."""
     create(service)
     first = put(service)["SequenceNumber"]
@@ -215,7 +215,7 @@ def test_a_dry_run_writes_nothing(service: Service) -> None:
     assert read(service, iterator(service))["Records"] == []
 
 
-def test_a_full_memory_says_so_and_trimmed_records_make_room(make_service: MakeService) -> None:
+def test_memory_limit_rejects_writes_until_records_expire(make_service: MakeService) -> None:
     """Ours: the service has no such cap."""
     service = make_service(limits=Limits(memory_bytes=10_000))
     create(service)

@@ -72,7 +72,7 @@ STEPS = {
 
 
 @pytest.mark.parametrize(("hung", "facts", "changes", "step"), STEPS.values(), ids=STEPS)
-def test_the_next_step(hung, facts, changes, step):
+def test_the_next_step_for_a_hung_record_follows_the_rule_table(hung, facts, changes, step):
     assert next_step(hung, facts._replace(**changes)) is step
 
 
@@ -88,7 +88,7 @@ def test_the_next_step(hung, facts, changes, step):
         (POSTPONED, DROP, 12, 12, False, False),
     ],
 )
-def test_whether_a_second_timeout_confirms_the_hang(
+def test_a_second_timeout_confirms_a_hang_only_under_the_listed_conditions(
     before, facts, batch_s, had_s, has_errors, is_confirmed
 ):
     latest, facts = ONCE._replace(had_s=had_s), facts._replace(left_s=batch_s)
@@ -105,7 +105,9 @@ def test_whether_a_second_timeout_confirms_the_hang(
         (ONCE, False, False),
     ],
 )
-def test_whether_a_second_timeout_counts_as_an_outage(before, in_lambda, is_outage):
+def test_a_second_timeout_is_an_outage_only_in_lambda_and_without_a_success(
+    before, in_lambda, is_outage
+):
     after = after_timeout(before, OVERRAN, DROP._replace(in_lambda=in_lambda), has_errors=False)
     assert (after.is_outage, after.evidence) == (is_outage, Evidence.NONE)
 

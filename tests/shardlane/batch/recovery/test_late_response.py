@@ -57,7 +57,7 @@ def test_the_next_delivery_deletes_the_note_of_a_late_response(deploy, tmp_path)
     assert (list(tmp_path.glob("*/*")), function.store.keys("orders", 51)) == ([], [])
 
 
-def test_a_late_response_keeps_what_is_known_about_later_records(deploy):
+def test_a_late_response_keeps_the_noted_timeout_of_a_later_record(deploy):
     durations = {0: 1, 1: 28}
     function = deploy(hangs(2))
     assert function.deliver(rows(4), 1) == [TIMEOUT]

@@ -34,7 +34,7 @@ def test_a_slow_part_does_not_keep_the_first_aggregate_from_finishing(deploy):
     assert function.deliver(aggregate(rows(5))) == [None]
 
 
-def test_an_aggregate_that_needs_the_margin_gets_it(deploy):
+def test_an_aggregate_may_use_the_time_margin_to_finish(deploy):
     function = deploy(lambda n: 1)
     assert function.deliver(aggregate(rows(29))) == [0, None]
 

@@ -95,7 +95,7 @@ def test_a_hung_call_is_noted_and_ends_with_its_process(tmp_path):
         assert len(list((tmp_path / "-".join(case)).glob("*/*"))) == 1
 
 
-def test_code_that_cannot_be_noted_does_not_outlive_the_invocation_either(tmp_path):
+def test_the_watchdog_also_ends_the_process_if_no_note_can_be_written(tmp_path):
     processes = [
         start(tmp_path / name, name, "2") for name in ("backtracking", "write after the batch")
     ]

@@ -30,7 +30,7 @@ def pages(channel: Timed, shards: list[ShardProgress], records: int) -> None:
 # --- lanes --------------------------------------------------------------------------------------
 
 
-def test_two_lanes_share_three_customers_as_published() -> None:
+def test_two_lanes_divide_three_customers_as_in_the_published_example() -> None:
     """Alice and Carol in one, Bob in the other."""
     channel, shard = Timed(lanes=2), reading()
     channel.offer(shard, [raw(1, "alice"), raw(2, "carol"), raw(3, "bob")])
@@ -54,13 +54,13 @@ def test_a_plain_loop_keeps_arrival_order() -> None:
     assert channel.worked_off() == [1, 2, 3, 4, 5]
 
 
-def test_a_pool_runs_up_to_its_width_whatever_the_key() -> None:
+def test_a_pool_runs_records_of_one_key_concurrently_up_to_its_width() -> None:
     channel = Timed(width=3)
     channel.offer(reading(), [raw(n, "same") for n in range(5)])
     assert [number(each) for each in channel.all_started()] == [0, 1, 2]
 
 
-def test_a_failing_key_is_set_aside_and_its_lane_goes_on() -> None:
+def test_a_key_that_is_set_aside_does_not_block_its_lane() -> None:
     channel, shard = Timed(), reading()
     channel.offer(shard, [raw(1, "a"), raw(2, "a"), raw(3, "b"), raw(4, "a")])
     channel.set_aside(channel.started(), due_s=5.0)
@@ -70,7 +70,7 @@ def test_a_failing_key_is_set_aside_and_its_lane_goes_on() -> None:
     assert not shard.arrived
 
 
-def test_what_is_set_aside_frees_its_place_in_the_channel() -> None:
+def test_records_that_are_set_aside_free_their_channel_capacity() -> None:
     channel = Timed(channel_records=2)
     channel.offer(reading(), [raw(n, "a") for n in range(10)] + [raw(10, "b")])
     channel.set_aside(channel.started(), due_s=9.0)
@@ -85,7 +85,7 @@ def test_a_retry_goes_before_what_arrived_later() -> None:
     assert number(channel.started(1.0)) == 1
 
 
-def test_records_without_a_key_have_nothing_in_common() -> None:
+def test_records_without_a_key_do_not_block_each_other() -> None:
     channel, shard = Timed(lanes=4, width=1), reading()
     records = [{**raw(n), "PartitionKey": None} for n in range(20)]
     for record in records:
@@ -105,7 +105,7 @@ def test_records_without_a_key_have_nothing_in_common() -> None:
     lanes=st.integers(1, 5),
     script=st.lists(st.integers(0, 9), min_size=50, max_size=200),
 )
-def test_any_history_keeps_the_order_of_each_key_and_the_mark_below_what_is_open(
+def test_random_histories_keep_the_key_order_and_an_exact_watermark(
     keys: list[str], lanes: int, script: list[int]
 ) -> None:
     """Steps drawn at random: take, settle one that runs, or fail it; at the end all is settled."""
@@ -147,7 +147,7 @@ def test_any_history_keeps_the_order_of_each_key_and_the_mark_below_what_is_open
 # --- places, shares and bounds ------------------------------------------------------------------
 
 
-def test_it_holds_64_that_have_not_started_and_keeps_the_rest_back() -> None:
+def test_the_channel_queues_64_records_and_leaves_the_rest_in_the_backlog() -> None:
     channel, shard = Timed(), reading()
     pages(channel, [shard], 1_000)
     assert channel.waiting == 64
@@ -171,7 +171,7 @@ def test_each_shard_that_has_data_gets_a_fair_share(count: int, share: int) -> N
     assert {shard.waiting for shard in shards} == {share}
 
 
-def test_more_shards_than_places_take_turns() -> None:
+def test_shards_take_turns_if_they_outnumber_the_channel_capacity() -> None:
     channel = Timed(width=100, channel_records=4)
     shards = [reading(f"shard-{n}") for n in range(10)]
     pages(channel, shards, 3)
@@ -182,7 +182,7 @@ def test_more_shards_than_places_take_turns() -> None:
         assert max(served) - min(served) <= 2
 
 
-def test_a_shard_that_filled_the_channel_alone_makes_room() -> None:
+def test_a_shard_that_filled_the_channel_yields_half_of_it_to_a_second_shard() -> None:
     """A blocked handler of shard A must not keep shard B out."""
     channel = Timed(lanes=2)
     first, second = reading("A"), reading("B")
@@ -197,7 +197,7 @@ def test_a_shard_that_filled_the_channel_alone_makes_room() -> None:
     assert not second.arrived
 
 
-def test_what_had_to_make_room_keeps_its_order() -> None:
+def test_displaced_records_keep_their_order() -> None:
     channel = Timed(channel_records=4)
     first, second = reading("A"), reading("B")
     channel.offer(first, [raw(n, "a") for n in range(6)])
@@ -239,7 +239,7 @@ def test_a_shard_at_its_bound_of_unsettled_bytes_is_read_no_further() -> None:
     assert channel.has_room(shard)
 
 
-def test_a_reader_is_told_once_its_backlog_is_small() -> None:
+def test_a_reader_is_notified_once_its_backlog_is_small() -> None:
     channel = Timed(channel_records=4, read_ahead_records=3, width=100)
     shard = reading()
     pages(channel, [shard], 10)
@@ -251,7 +251,7 @@ def test_a_reader_is_told_once_its_backlog_is_small() -> None:
     assert channel.has_room(shard)
 
 
-def test_reads_under_way_count_by_what_they_may_bring() -> None:
+def test_reads_in_progress_reserve_their_maximum_size() -> None:
     channel = Timed(read_ahead_bytes=100)
     first, second = reading("A"), reading("B")
     told = []
@@ -287,7 +287,7 @@ def test_nothing_starts_at_or_past_the_deadline() -> None:
     assert channel.waiting == 0
 
 
-def test_what_a_closed_reading_still_runs_moves_no_checkpoint() -> None:
+def test_a_record_that_settles_after_its_shard_was_closed_moves_no_watermark() -> None:
     channel, shard = Timed(), reading()
     pages(channel, [shard], 3)
     running = channel.started()
@@ -327,7 +327,7 @@ def test_a_drain_does_not_wait_for_a_key_that_keeps_failing() -> None:
     assert channel.take_at(60.0) is None
 
 
-def test_a_lasting_failure_during_a_drain_ends_it() -> None:
+def test_a_repeated_failure_during_a_drain_ends_the_drain() -> None:
     channel, shard = Timed(lanes=2), reading()
     channel.offer(shard, [raw(0, "alice"), raw(1, "carol"), raw(2, "bob")])
     first, third = channel.started(), channel.started()
@@ -339,7 +339,7 @@ def test_a_lasting_failure_during_a_drain_ends_it() -> None:
     assert shard.mark is None
 
 
-def test_an_ended_shard_says_when_it_is_drained() -> None:
+def test_an_ended_shard_notifies_its_reader_when_it_is_drained() -> None:
     channel, shard = Timed(), reading()
     told = []
     shard.notify = lambda: told.append(True)
@@ -372,7 +372,7 @@ def aggregate(*records: tuple[str, bytes]) -> bytes:
 THREE = aggregate(("a", b"0"), ("b", b"1"), ("c", b"2"))
 
 
-def test_inner_records_carry_their_own_key_and_place() -> None:
+def test_user_records_have_their_own_key_and_sub_sequence_number() -> None:
     channel, shard = Timed(width=9), reading()
     channel.offer(shard, [raw(7, "outer", THREE), raw(8, "d", b"3")])
     started = channel.all_started()
@@ -522,9 +522,7 @@ def test_records_that_are_parked_together_have_no_gap():
 
 
 @pytest.mark.parametrize(("lanes", "width"), [(4, 1), (1, 4)], ids=["by key", "a pool"])
-def test_threads_lose_nothing_and_keep_every_order_whatever_is_asked_meanwhile(
-    lanes: int, width: int
-) -> None:
+def test_concurrent_threads_lose_no_record_and_keep_the_key_order(lanes: int, width: int) -> None:
     """Records are displaced from the lanes and set aside while the workers run."""
     channel = Channel(Bounds(channel_records=16), time.monotonic, lanes=lanes, width=width)
     shards = [reading(str(number)) for number in range(3)]

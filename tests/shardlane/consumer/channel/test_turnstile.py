@@ -10,7 +10,7 @@ from tests.shardlane.consumer.realtime import TIMEOUT_S
 
 
 @pytest.mark.parametrize(("stay_s", "visits"), [(0, 50), (0.01, 1)], ids=["polling", "blocking"])
-def test_every_thread_passes_and_is_alone_inside(stay_s, visits):
+def test_the_turnstile_admits_every_thread_one_at_a_time(stay_s, visits):
     turnstile, inside, occupancy = Turnstile(), [], []
 
     def visit():

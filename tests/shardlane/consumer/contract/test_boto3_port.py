@@ -125,7 +125,7 @@ async def to_the_end(service: Service, source: Any) -> None:
 
 
 @pytest.mark.parametrize("has_msgspec", [True, False])
-def test_its_own_reading_of_an_answer_is_what_botocore_reads(
+def test_a_get_records_response_is_parsed_as_botocore_parses_it(
     has_msgspec: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_msgspec:
@@ -150,7 +150,7 @@ def test_its_own_reading_of_an_answer_is_what_botocore_reads(
     assert ours["MillisBehindLatest"] == theirs["MillisBehindLatest"]
 
 
-def test_a_refusal_says_its_code_and_what_was_asked() -> None:
+def test_a_service_error_includes_its_code_and_operation() -> None:
     async def scene(service: Service) -> None:
         with pytest.raises(KinesisRefused, match=r"^ListShards: ") as refused:
             await service.port.call("ListShards", {"StreamName": "nowhere"})
@@ -160,7 +160,7 @@ def test_a_refusal_says_its_code_and_what_was_asked() -> None:
     served(scene)
 
 
-def test_a_lost_answer_is_no_answer_and_is_not_repeated() -> None:
+def test_a_lost_response_raises_unreachable_and_the_request_is_not_retried() -> None:
     async def scene(service: Service) -> None:
         with pytest.raises(KinesisUnreachable, match="PutRecords"):
             await service.port.call(
@@ -186,7 +186,7 @@ def alone(scene: Callable[[Boto3Kinesis], Coroutine[Any, Any, None]], **options:
     asyncio.run(main())
 
 
-def test_nobody_listens() -> None:
+def test_a_refused_connection_raises_unreachable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         free = taken.getsockname()[1]
 
@@ -197,7 +197,7 @@ def test_nobody_listens() -> None:
     alone(scene, endpoint_url=f"http://127.0.0.1:{free}", **OPTIONS)
 
 
-def test_a_request_that_makes_no_sense_never_goes_out() -> None:
+def test_a_request_with_invalid_parameters_fails_validation() -> None:
     async def scene(port: Boto3Kinesis) -> None:
         with pytest.raises(ConsumerError, match="ListShards: Parameter validation failed"):
             await port.call("ListShards", {"StreamNam": "s"})
@@ -205,7 +205,7 @@ def test_a_request_that_makes_no_sense_never_goes_out() -> None:
     alone(scene, **OPTIONS)
 
 
-def test_without_a_region_or_with_a_profile_that_is_not_there(
+def test_a_missing_region_or_an_unknown_profile_raises_a_consumer_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE"):
@@ -222,7 +222,7 @@ def test_without_a_region_or_with_a_profile_that_is_not_there(
     alone(scene, profile="nobody")
 
 
-def test_the_service_tells_its_time_with_its_answers(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_service_time_is_read_from_the_responses(caplog: pytest.LogCaptureFixture) -> None:
     async def scene(service: Service) -> None:
         before_ms = time.time() * 1000
         await service.port.call("ListShards", {"StreamName": "s"})
@@ -236,7 +236,7 @@ def test_the_service_tells_its_time_with_its_answers(caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.parametrize("decoder", ["msgspec", "json", "botocore"])
-def test_events_come_as_boto3_has_them_with_plain_times(decoder, monkeypatch) -> None:
+def test_events_have_the_boto3_format_with_float_timestamps(decoder, monkeypatch) -> None:
     if decoder == "json":
         monkeypatch.setitem(sys.modules, "msgspec", None)
     monkeypatch.setitem(OPTIONS, "direct", decoder != "botocore")
@@ -256,7 +256,7 @@ def test_events_come_as_boto3_has_them_with_plain_times(decoder, monkeypatch) ->
     assert event["ContinuationSequenceNumber"]
 
 
-def test_a_read_that_is_blocked_ends_when_it_is_closed() -> None:
+def test_closing_a_subscription_ends_a_blocked_read() -> None:
     async def scene(service: Service) -> float:
         service.now("PutRecord", StreamName="s", Data=b"1", PartitionKey="k")
         source = await service.subscribe()
@@ -274,7 +274,7 @@ def test_a_read_that_is_blocked_ends_when_it_is_closed() -> None:
     assert served(scene, silence) < TIMEOUT_S / 2  # The read did not end by its own timeout.
 
 
-def test_closing_again_and_closing_what_has_ended_is_no_matter() -> None:
+def test_an_ended_subscription_can_be_closed_repeatedly() -> None:
     async def scene(service: Service) -> None:
         source = await service.subscribe()
         with pytest.raises(KinesisUnreachable, match="ended inside a frame"):
@@ -295,7 +295,7 @@ def test_closing_again_and_closing_what_has_ended_is_no_matter() -> None:
     ],
     ids=["cut", "cut inside", "corrupt"],
 )
-def test_a_broken_stream_is_unreachable(fault: Fault, error: str) -> None:
+def test_a_broken_event_stream_raises_unreachable(fault: Fault, error: str) -> None:
     async def scene(service: Service) -> None:
         source = await service.subscribe()
         with pytest.raises(KinesisUnreachable, match=error):
@@ -306,7 +306,7 @@ def test_a_broken_stream_is_unreachable(fault: Fault, error: str) -> None:
     served(scene, fault)
 
 
-def test_an_exception_event_is_a_refusal_with_its_code() -> None:
+def test_an_exception_event_raises_refused_with_its_code() -> None:
     async def scene(service: Service) -> None:
         source = await service.subscribe()
         with pytest.raises(KinesisRefused) as refused:
@@ -319,7 +319,7 @@ def test_an_exception_event_is_a_refusal_with_its_code() -> None:
 
 # botocore drops the connection of an answer that it cannot read, and leaves it to the collector.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_an_exception_as_the_first_event_is_a_refusal_or_a_broken_answer() -> None:
+def test_an_exception_as_the_first_event_raises_refused_or_unreachable() -> None:
     """boto3 does not say which: it expects another first event."""
 
     async def read(service: Service) -> None:

@@ -26,7 +26,7 @@ FAULTS = {
 @pytest.mark.long("it waits for real reconnections")
 @pytest.mark.parametrize("over_http", [True, False], ids=["boto3", "virtual"])
 @pytest.mark.parametrize("name", FAULTS)
-def test_it_subscribes_again_after_the_last_record_that_was_delivered(
+def test_a_broken_subscription_resumes_after_the_last_delivered_record(
     name: str, over_http: bool
 ) -> None:
     async def scene(staged: Scene) -> tuple[list[str], int]:

@@ -67,42 +67,42 @@ CONDITIONS = (
         rule("may_write", lambda row, counter, me, change: row.counter == counter),
         "write",
         " AND attribute_not_exists(checkpointOwner)",
-        contract.test_a_write_waits_for_who_still_finishes,
+        contract.test_the_new_owner_cannot_write_until_the_previous_owner_has_finished,
     ),
     Condition(
         "WRITE of who hands over needs its name",
         rule("may_write", lambda row, counter, me, change: row.counter == counter),
         "write",
         "checkpointOwner = :me",
-        contract.test_a_write_needs_the_name_of_who_finishes,
+        contract.test_only_the_checkpoint_owner_can_write_during_a_handover,
     ),
     Condition(
         "RELEASE needs to know of a hand-over",
         rule("gives_up_the_right_name", lambda row, change: True),
         "write",
         " AND (leaseOwner = :me AND attribute_not_exists(checkpointOwner))",
-        contract.test_a_release_that_does_not_know_of_a_hand_over_is_refused,
+        contract.test_a_release_with_an_outdated_handover_state_is_refused,
     ),
     Condition(
         "TAKE needs the counter",
         rule("may_take", lambda row, seen: row.owner == seen.owner),
         "take",
         "leaseCounter = :c AND ",
-        contract.test_a_take_of_what_was_renewed_since_is_refused,
+        contract.test_take_is_refused_if_the_lease_was_renewed_after_the_scan,
     ),
     Condition(
         "TAKE needs the owner",
         rule("may_take", lambda row, seen: row.counter == seen.counter),
         "take",
         " AND leaseOwner = :seen",
-        contract.test_a_take_of_what_was_asked_for_since_is_refused,
+        contract.test_take_is_refused_if_a_handover_was_requested_after_the_scan,
     ),
     Condition(
         "HANDOFF needs that owner",
         rule("may_hand_off", lambda row, owner: row.checkpoint_owner is None),
         "hand_off",
         "leaseOwner = :owner AND ",
-        contract.test_a_hand_over_of_what_another_took_since_is_refused,
+        contract.test_a_handover_is_refused_if_another_worker_has_taken_the_lease,
     ),
     Condition(
         "HANDOFF needs that no other is under way",
@@ -116,7 +116,7 @@ CONDITIONS = (
         rule("may_delete", lambda row, counter: True),
         "delete",
         "leaseCounter = :c",
-        contract.test_delete_needs_the_counter,
+        contract.test_delete_requires_the_current_counter,
     ),
 )
 
@@ -155,7 +155,7 @@ def _drop_unused_values(request: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("condition", CONDITIONS, ids=lambda each: each.name)
-def test_without_it_a_test_fails_in_memory(
+def test_removing_a_condition_fails_its_contract_test_in_memory(
     condition: Condition, tables: LeaseTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leases = Leases("memory", tables)
@@ -166,7 +166,7 @@ def test_without_it_a_test_fails_in_memory(
 
 
 @pytest.mark.parametrize("condition", CONDITIONS, ids=lambda each: each.name)
-def test_without_it_a_test_fails_in_dynamodb(
+def test_removing_a_condition_fails_its_contract_test_in_dynamodb(
     condition: Condition, tables: LeaseTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leases = Leases("dynamodb", tables)

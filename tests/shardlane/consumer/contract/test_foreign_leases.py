@@ -126,7 +126,7 @@ def sorted_sets(item: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.parametrize(
     "before", [KCL_1, KCL_3, MULTI_STREAM], ids=["version 1", "version 3", "multi-stream"]
 )
-def test_a_row_is_taken_over_and_handed_back_with_everything_foreign_intact(
+def test_taking_and_releasing_a_kcl_lease_preserves_its_other_attributes(
     library: Table, before: dict[str, Any]
 ) -> None:
     multi_stream = before is MULTI_STREAM
@@ -181,7 +181,7 @@ def test_rows_of_other_kinds_are_skipped_and_stay(library: Table) -> None:
         assert library.item(item["leaseKey"]["S"]) == item
 
 
-def test_a_row_of_an_old_version_needs_no_more_than_it_has(library: Table) -> None:
+def test_a_lease_row_without_optional_attributes_is_read_with_defaults(library: Table) -> None:
     library.fill(
         {
             "leaseKey": {"S": SHARD},
@@ -201,7 +201,7 @@ def test_a_row_of_an_old_version_needs_no_more_than_it_has(library: Table) -> No
     assert asyncio.run(look()) == Lease(shard_id=SHARD, counter=3)
 
 
-def test_a_hand_over_of_the_library_is_finished_by_whom_it_names(library: Table) -> None:
+def test_the_new_owner_takes_a_lease_only_after_a_kcl_handover_has_finished(library: Table) -> None:
     """The library's leader gave the lease to us while another worker still finishes."""
     library.fill({**KCL_3, "leaseOwner": {"S": ME}, "checkpointOwner": {"S": "kcl-worker-7"}})
 
@@ -234,7 +234,7 @@ def test_a_hand_over_of_the_library_is_finished_by_whom_it_names(library: Table)
     ],
     ids=["multi-stream rows", "single-stream rows", "another stream's rows"],
 )
-def test_a_table_of_another_shape_is_refused_with_what_to_do(
+def test_an_incompatible_lease_table_is_rejected_with_an_explanation(
     library: Table, item: dict[str, Any], multi_stream: bool, told: str
 ) -> None:
     library.fill(item)
@@ -255,7 +255,7 @@ def test_two_streams_share_a_multi_stream_table_without_seeing_each_other(librar
     assert asyncio.run(look()).shard_id == SHARD
 
 
-def test_a_row_that_nobody_writes_is_named(library: Table) -> None:
+def test_a_malformed_lease_row_raises_an_error_that_names_its_shard(library: Table) -> None:
     library.fill({"leaseKey": {"S": SHARD}, "leaseCounter": {"N": "1"}})
 
     async def look() -> None:
@@ -269,7 +269,7 @@ def test_a_row_that_nobody_writes_is_named(library: Table) -> None:
         asyncio.run(look())
 
 
-def test_a_table_that_is_deleted_while_it_is_used_is_an_error_and_no_outage(aws: None) -> None:
+def test_a_scan_of_a_deleted_lease_table_raises_a_permanent_error(aws: None) -> None:
     """No waiting brings it back; a consumer that waits for it would read nothing, in silence."""
 
     async def look() -> None:

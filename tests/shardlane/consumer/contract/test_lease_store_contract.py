@@ -116,7 +116,7 @@ def test_a_seek_is_written_with_its_time(store: Leases) -> None:
     assert after == replace(MINE, counter=5, checkpoint=change.checkpoint, start_ms=77, seek_ms=99)
 
 
-def test_the_end_is_written_with_the_children_and_frees_the_lease(store: Leases) -> None:
+def test_a_shard_end_checkpoint_stores_the_children_and_releases_the_lease(store: Leases) -> None:
     change = Change(checkpoint=ENDED, children=frozenset({"c", "d"}), give_up=True)
     _, after = store.on(MINE, write(change))
     assert after == Lease(shard_id="s", counter=5, checkpoint=ENDED, children=frozenset({"c", "d"}))
@@ -127,14 +127,14 @@ def test_a_release_frees_the_lease(store: Leases) -> None:
     assert after == Lease(shard_id="s", counter=5, checkpoint=Checkpoint("9"))
 
 
-def test_a_release_after_a_hand_over_leaves_it_to_who_asked(store: Leases) -> None:
+def test_a_release_during_a_handover_leaves_the_lease_to_the_requester(store: Leases) -> None:
     _, after = store.on(ASKED_FOR, write(Change(give_up=True, handing_over=True)))
     assert after == Lease(shard_id="s", counter=5, owner=OTHER)
 
 
 @pytest.mark.parametrize("counter", [3, 5])
 @pytest.mark.parametrize("before", [MINE, ASKED_FOR], ids=["owner", "handing over"])
-def test_write_needs_the_counter(store: Leases, before: Lease, counter: int) -> None:
+def test_a_write_requires_the_current_counter(store: Leases, before: Lease, counter: int) -> None:
     store.refuse(before, write(RENEWAL, counter))
 
 
@@ -143,27 +143,27 @@ def test_write_needs_the_counter(store: Leases, before: Lease, counter: int) -> 
     [FREE, replace(MINE, owner=OTHER), replace(MINE, checkpoint_owner=OTHER)],
     ids=["free", "another's", "asked for by me, not yet released"],
 )
-def test_write_needs_to_hold_the_lease(store: Leases, before: Lease) -> None:
+def test_a_write_requires_holding_the_lease(store: Leases, before: Lease) -> None:
     store.refuse(before, write(RENEWAL))
     store.refuse(before, write(Change(give_up=True)))
 
 
-def test_a_write_waits_for_who_still_finishes(store: Leases) -> None:
+def test_the_new_owner_cannot_write_until_the_previous_owner_has_finished(store: Leases) -> None:
     store.refuse(replace(MINE, checkpoint_owner=OTHER), write(RENEWAL))
 
 
-def test_a_write_needs_the_name_of_who_finishes(store: Leases) -> None:
+def test_only_the_checkpoint_owner_can_write_during_a_handover(store: Leases) -> None:
     third = "shardlane/host/3/c"
     store.refuse(replace(MINE, owner=OTHER, checkpoint_owner=third), write(RENEWAL))
     done, _ = store.on(ASKED_FOR, write(RENEWAL))
     assert isinstance(done, Done)
 
 
-def test_write_of_a_row_that_is_gone_says_so(store: Leases) -> None:
+def test_a_write_to_a_deleted_lease_is_refused(store: Leases) -> None:
     store.refuse(None, write(RENEWAL))
 
 
-def test_a_release_that_does_not_know_of_a_hand_over_is_refused(store: Leases) -> None:
+def test_a_release_with_an_outdated_handover_state_is_refused(store: Leases) -> None:
     """It would remove the name of who asked, and nobody would be left."""
     store.refuse(ASKED_FOR, write(Change(give_up=True)))
     store.refuse(MINE, write(Change(give_up=True, handing_over=True)))
@@ -184,7 +184,7 @@ def take(seen: Lease, start_ms: int | None = None) -> Act:
     ],
     ids=["free", "expired", "granted", "never handed over", "never taken over"],
 )
-def test_take_moves_owner_and_counter_and_ends_a_hand_over(store, before, switches):
+def test_take_sets_the_owner_increments_the_counter_and_ends_a_handover(store, before, switches):
     answer, after = store.on(before, take(before))
     expected = replace(
         before,
@@ -198,7 +198,7 @@ def test_take_moves_owner_and_counter_and_ends_a_hand_over(store, before, switch
     assert after == expected
 
 
-def test_take_keeps_the_checkpoint_and_all_else(store: Leases) -> None:
+def test_take_keeps_the_checkpoint_and_the_shard_metadata(store: Leases) -> None:
     before = Lease(
         shard_id="s",
         counter=4,
@@ -223,7 +223,7 @@ def test_take_gives_a_start_time_only_to_a_row_that_has_none(store: Leases) -> N
 
 
 @pytest.mark.parametrize("counter", [3, 5])
-def test_take_needs_the_counter_that_was_seen(store: Leases, counter: int) -> None:
+def test_take_requires_the_observed_counter(store: Leases, counter: int) -> None:
     store.refuse(FREE, take(replace(FREE, counter=counter)))
 
 
@@ -232,22 +232,22 @@ def test_take_needs_the_counter_that_was_seen(store: Leases, counter: int) -> No
     [(MINE, FREE), (FREE, MINE), (replace(MINE, owner=OTHER), MINE)],
     ids=["free then", "released since", "another since"],
 )
-def test_take_needs_the_owner_that_was_seen(store: Leases, before: Lease, seen: Lease) -> None:
+def test_take_requires_the_observed_owner(store: Leases, before: Lease, seen: Lease) -> None:
     store.refuse(before, take(seen))
 
 
-def test_a_take_of_what_was_renewed_since_is_refused(store: Leases) -> None:
+def test_take_is_refused_if_the_lease_was_renewed_after_the_scan(store: Leases) -> None:
     before = replace(MINE, owner=OTHER)
     store.refuse(before, take(replace(before, counter=3)))
 
 
-def test_a_take_of_what_was_asked_for_since_is_refused(store: Leases) -> None:
+def test_take_is_refused_if_a_handover_was_requested_after_the_scan(store: Leases) -> None:
     """A hand-over does not move the counter; the owner that was seen is not the owner now."""
     asked = replace(MINE, owner="shardlane/host/3/c", checkpoint_owner=OTHER)
     store.refuse(asked, take(replace(MINE, owner=OTHER)))
 
 
-def test_a_hand_over_names_both_and_leaves_the_counter(store: Leases) -> None:
+def test_a_handover_stores_both_owners_and_keeps_the_counter(store: Leases) -> None:
     before = replace(MINE, owner=OTHER)
     answer, after = store.on(before, lambda leases: leases.hand_off("s", OTHER, ME))
     expected = replace(before, owner=ME, checkpoint_owner=OTHER)
@@ -264,11 +264,13 @@ def test_a_hand_over_names_both_and_leaves_the_counter(store: Leases) -> None:
     ],
     ids=["free", "owned by another", "in a hand-over"],
 )
-def test_a_hand_over_needs_that_owner_and_no_other_hand_over(store: Leases, before: Lease) -> None:
+def test_a_handover_requires_the_observed_owner_and_no_pending_handover(
+    store: Leases, before: Lease
+) -> None:
     store.refuse(before, lambda leases: leases.hand_off("s", OTHER, ME))
 
 
-def test_a_hand_over_of_what_another_took_since_is_refused(store: Leases) -> None:
+def test_a_handover_is_refused_if_another_worker_has_taken_the_lease(store: Leases) -> None:
     taken = replace(MINE, owner="shardlane/host/3/c")
     store.refuse(taken, lambda leases: leases.hand_off("s", OTHER, ME))
 
@@ -278,7 +280,7 @@ def test_a_second_hand_over_is_refused(store: Leases) -> None:
     store.refuse(asked, lambda leases: leases.hand_off("s", OTHER, ME))
 
 
-def test_delete_needs_the_counter(store: Leases) -> None:
+def test_delete_requires_the_current_counter(store: Leases) -> None:
     ended = replace(FREE, checkpoint=ENDED)
     store.refuse(ended, lambda leases: leases.delete("s", 3))
     answer, after = store.on(ended, lambda leases: leases.delete("s", 4))
@@ -286,7 +288,7 @@ def test_delete_needs_the_counter(store: Leases) -> None:
     assert after is None
 
 
-def test_delete_of_a_row_that_is_gone_says_so(store: Leases) -> None:
+def test_deleting_a_missing_lease_is_refused(store: Leases) -> None:
     store.refuse(None, lambda leases: leases.delete("s", 0))
 
 
@@ -301,7 +303,7 @@ def test_a_scan_shows_every_lease_once(store: Leases) -> None:
     assert sorted(store.run(scan)) == sorted(f"s{number}" for number in range(30))
 
 
-def test_of_two_takers_one_wins(store: Leases) -> None:
+def test_only_the_first_of_two_competing_takes_succeeds(store: Leases) -> None:
     async def race(leases: LeaseTable) -> list[Answer]:
         await put(leases, FREE)
         return [await leases.take(FREE, me, None) for me in (ME, OTHER)]

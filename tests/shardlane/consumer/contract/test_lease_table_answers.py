@@ -109,7 +109,9 @@ ways = pytest.mark.parametrize("direct", [True, False], ids=["directly", "boto3"
         "cut",
     ],
 )
-def test_an_answer_that_decides_nothing_is_unknown(sent: bytes, reason: str, direct: bool) -> None:
+def test_an_error_or_invalid_response_makes_the_write_result_unknown(
+    sent: bytes, reason: str, direct: bool
+) -> None:
     async def script(peer: Peer, _: dict[str, Any]) -> None:
         await peer.send(sent)
         if not sent:
@@ -121,7 +123,7 @@ def test_an_answer_that_decides_nothing_is_unknown(sent: bytes, reason: str, dir
 
 
 @ways
-def test_no_answer_is_unknown_within_its_time(direct: bool) -> None:
+def test_a_timeout_makes_the_write_result_unknown(direct: bool) -> None:
     async def script(peer: Peer, _: dict[str, Any]) -> None:
         await peer.closed()
 
@@ -129,7 +131,7 @@ def test_no_answer_is_unknown_within_its_time(direct: bool) -> None:
 
 
 @ways
-def test_a_refusal_shows_the_row_as_it_is(direct: bool) -> None:
+def test_a_refused_write_returns_the_current_lease(direct: bool) -> None:
     async def script(peer: Peer, request: dict[str, Any]) -> None:
         assert request["ReturnValuesOnConditionCheckFailure"] == "ALL_OLD"
         await peer.send(refusal("ConditionalCheckFailedException", Item=row("shard-1", 9, OTHER)))
@@ -139,7 +141,7 @@ def test_a_refusal_shows_the_row_as_it_is(direct: bool) -> None:
 
 
 @ways
-def test_a_yes_shows_the_row_after_it(direct: bool) -> None:
+def test_a_successful_write_returns_the_updated_lease(direct: bool) -> None:
     async def script(peer: Peer, request: dict[str, Any]) -> None:
         await peer.send(said({"Attributes": row("shard-1", 5, ME)}))
 
@@ -163,7 +165,7 @@ def test_a_table_of_many_pages_is_read_to_its_end(direct: bool) -> None:
 
 @ways
 @pytest.mark.parametrize("at_page", [0, 1])
-def test_half_a_table_is_no_table(at_page: int, direct: bool) -> None:
+def test_a_failed_page_makes_the_scan_result_unknown(at_page: int, direct: bool) -> None:
     async def script(peer: Peer, request: dict[str, Any]) -> None:
         if at_page == ("ExclusiveStartKey" in request):
             await peer.send(refusal("ProvisionedThroughputExceededException"))
@@ -177,7 +179,9 @@ def test_half_a_table_is_no_table(at_page: int, direct: bool) -> None:
 
 @ways
 @pytest.mark.parametrize("body", [b"<html>Sign in</html>", b"{}", b"[]"])
-def test_what_is_no_table_is_not_taken_for_an_empty_one(body: bytes, direct: bool) -> None:
+def test_an_invalid_scan_response_is_not_treated_as_an_empty_table(
+    body: bytes, direct: bool
+) -> None:
     async def script(peer: Peer, _: dict[str, Any]) -> None:
         await peer.send(answer(body))
 
@@ -185,7 +189,7 @@ def test_what_is_no_table_is_not_taken_for_an_empty_one(body: bytes, direct: boo
 
 
 @ways
-def test_a_table_that_is_gone_does_not_come_back(direct: bool) -> None:
+def test_a_scan_of_a_deleted_table_raises_a_lease_table_error(direct: bool) -> None:
     async def script(peer: Peer, _: dict[str, Any]) -> None:
         await peer.send(refusal("ResourceNotFoundException"))
 
@@ -194,7 +198,7 @@ def test_a_table_that_is_gone_does_not_come_back(direct: bool) -> None:
 
 
 @ways
-def test_authorities_that_are_not_there(direct: bool) -> None:
+def test_a_missing_ca_bundle_raises_a_lease_table_error(direct: bool) -> None:
     async def main() -> None:
         url = "https://127.0.0.1:1"
         options = options_for(direct) | {"endpoint_url": url, "verify": "/nowhere.pem"}

@@ -67,7 +67,7 @@ async def gone(leases: LeaseTable) -> None:
     ],
     ids=lambda each: getattr(each, "__name__", None),
 )
-def test_a_transaction_passes_for_who_holds_the_lease(
+def test_the_owner_check_passes_only_for_the_lease_holder(
     state: object, passes: bool, kind: str, tables: LeaseTables
 ) -> None:
     async def main() -> bool:
@@ -87,7 +87,7 @@ def test_a_transaction_passes_for_who_holds_the_lease(
     assert asyncio.run(main()) is passes
 
 
-def test_where_no_other_process_sees_the_leases_there_is_nothing_to_check(
+def test_the_memory_lease_store_has_no_owner_check(
     tables: LeaseTables,
 ) -> None:
     async def main() -> object:

@@ -92,7 +92,7 @@ class Recorded(Exception):
     ids=lambda options: ",".join(map(str, options.values())) or "plain",
 )
 @pytest.mark.parametrize("with_arn", [True, False])
-def test_it_sends_what_boto3_would(
+def test_a_signed_request_equals_the_request_of_boto3(
     with_arn, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Byte for byte what is signed, and so its signature."""
@@ -143,7 +143,7 @@ async def _outcome(kinesis: Boto3Kinesis, request: Mapping[str, Any]) -> Any:
 @pytest.mark.parametrize(
     "kind", [None, FaultKind.INTERNAL_ERROR, FaultKind.THROTTLE, FaultKind.LOST_ANSWER], ids=str
 )
-def test_it_answers_as_boto3_does(kind: FaultKind | None) -> None:
+def test_signed_calls_return_the_same_results_and_errors_as_boto3(kind: FaultKind | None) -> None:
     async def main() -> None:
         faults = [] if kind is None else [Fault(kind=kind, operation="GetRecords", times=2)]
         async with (
@@ -168,7 +168,7 @@ def test_it_answers_as_boto3_does(kind: FaultKind | None) -> None:
     "body",
     [b"<html>Sign in</html>", b"[]", b"{}", b'{"Records": [{}]}', b'{"Records": 1}', b"\xff"],
 )
-def test_an_answer_of_somebody_between_is_no_answer(body: bytes) -> None:
+def test_an_invalid_response_body_raises_unreachable(body: bytes) -> None:
     async def portal(peer: Peer) -> None:
         await peer.request()
         await peer.send(answer(body))
@@ -182,7 +182,7 @@ def test_an_answer_of_somebody_between_is_no_answer(body: bytes) -> None:
     asyncio.run(main())
 
 
-def test_it_reads_from_moto_in_the_same_process() -> None:
+def test_the_client_reads_from_moto_in_the_same_process() -> None:
     """conftest.py has it on for every test here."""
 
     async def main() -> list[bytes]:
@@ -202,7 +202,7 @@ def test_it_reads_from_moto_in_the_same_process() -> None:
     assert asyncio.run(main()) == [b"1"]
 
 
-def test_over_tls_an_authority_has_to_be_trusted(tmp_path: Path) -> None:
+def test_tls_requires_a_trusted_certificate_authority(tmp_path: Path) -> None:
     trusted = tmp_path / "authority.pem"
 
     async def main() -> None:
@@ -229,7 +229,7 @@ def test_over_tls_an_authority_has_to_be_trusted(tmp_path: Path) -> None:
     ],
     ids=["FIPS", "dual-stack", "an account's endpoint", "another region's signature"],
 )
-def test_what_only_boto3_can_send_it_sends(
+def test_unsupported_endpoint_settings_fall_back_to_boto3(
     environment: dict[str, str], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in environment.items():
@@ -238,7 +238,7 @@ def test_what_only_boto3_can_send_it_sends(
     assert not isinstance(getattr(call_of(client), "__self__", None), SignedCalls)
 
 
-def test_without_keys_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_credentials_raise_a_consumer_error(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")

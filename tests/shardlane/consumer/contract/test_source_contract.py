@@ -22,7 +22,7 @@ def numbers(count: int) -> list[str]:
     return [str(number) for number in range(count)]
 
 
-def test_a_record_arrives_with_everything_that_the_service_says_of_it(kind: Kind) -> None:
+def test_a_record_arrives_with_its_data_and_metadata(kind: Kind) -> None:
     async def scene(staged: Scene) -> tuple[str, Record]:
         number = staged.put(b"\x00\xff", "schl\N{LATIN SMALL LETTER U WITH DIAERESIS}ssel 🔑")
         staged.start()
@@ -38,7 +38,7 @@ def test_a_record_arrives_with_everything_that_the_service_says_of_it(kind: Kind
     assert record.arrival_ms > 1_700_000_000_000
 
 
-def test_the_smallest_and_the_largest_record(kind: Kind) -> None:
+def test_the_smallest_and_the_largest_record_are_delivered(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[int]:
         staged.put(b"")
         staged.put(b"x" * (MIB - 1))
@@ -49,7 +49,7 @@ def test_the_smallest_and_the_largest_record(kind: Kind) -> None:
     assert play(kind, scene) == [0, MIB - 1]
 
 
-def test_from_the_horizon_everything_comes_once_and_in_order(kind: Kind) -> None:
+def test_a_start_at_the_horizon_delivers_every_record_once_and_in_order(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all(*numbers(300))
         staged.start()
@@ -62,7 +62,7 @@ def test_from_the_horizon_everything_comes_once_and_in_order(kind: Kind) -> None
     assert play(kind, scene) == numbers(400)
 
 
-def test_from_latest_what_was_there_before_stays_out(kind: Kind) -> None:
+def test_a_start_at_latest_skips_earlier_records(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all("old")
         await asyncio.sleep(1.1)  # "now" is told in whole seconds
@@ -75,7 +75,7 @@ def test_from_latest_what_was_there_before_stays_out(kind: Kind) -> None:
     assert play(kind, scene) == ["new"]
 
 
-def test_from_a_time_on(kind: Kind) -> None:
+def test_a_start_at_a_timestamp_skips_earlier_records(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all("1", "2")
         await asyncio.sleep(0.05)
@@ -87,7 +87,7 @@ def test_from_a_time_on(kind: Kind) -> None:
     assert play(kind, scene) == ["3"]
 
 
-def test_from_a_record_on(kind: Kind) -> None:
+def test_a_start_at_a_sequence_number_begins_with_that_record(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all("1")
         number = staged.put(b"2")
@@ -99,7 +99,7 @@ def test_from_a_record_on(kind: Kind) -> None:
     assert play(kind, scene) == ["2", "3"]
 
 
-def test_after_a_restart_it_goes_on_after_the_last_settled_record(kind: Kind) -> None:
+def test_a_restart_resumes_after_the_last_settled_record(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all(*numbers(10))
         first = staged.start()
@@ -114,7 +114,7 @@ def test_after_a_restart_it_goes_on_after_the_last_settled_record(kind: Kind) ->
     assert play(kind, scene) == numbers(12)
 
 
-def test_a_position_that_the_shard_never_had_falls_to_the_horizon(kind: Kind) -> None:
+def test_an_unknown_start_position_falls_back_to_the_horizon(kind: Kind) -> None:
     async def scene(staged: Scene) -> tuple[list[str], int]:
         staged.put_all("1", "2")
         subscription = staged.start(start=Position.sequence(SHARD, "42"))
@@ -124,7 +124,7 @@ def test_a_position_that_the_shard_never_had_falls_to_the_horizon(kind: Kind) ->
     assert play(kind, scene) == (["1", "2"], 1)
 
 
-def test_a_shard_ends_and_its_children_follow(kind: Kind) -> None:
+def test_child_shards_are_read_after_their_parent(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[Record]:
         staged.start()
         staged.put_all("1", "2")
@@ -143,7 +143,7 @@ def test_a_shard_ends_and_its_children_follow(kind: Kind) -> None:
     }
 
 
-def test_a_slow_handler_holds_up_the_reader_and_loses_nothing(kind: Kind) -> None:
+def test_a_slow_handler_applies_back_pressure_and_loses_no_record(kind: Kind) -> None:
     async def slow(record: Record) -> None:
         await asyncio.sleep(0.005)
 
@@ -162,7 +162,7 @@ def test_a_slow_handler_holds_up_the_reader_and_loses_nothing(kind: Kind) -> Non
     assert 1 <= depth <= 4
 
 
-def test_how_far_it_is_behind_is_told(kind: Kind) -> None:
+def test_lag_grows_while_a_record_is_unsettled_and_falls_afterwards(kind: Kind) -> None:
     hold = asyncio.Event()
 
     async def held(record: Record) -> None:
@@ -183,7 +183,7 @@ def test_how_far_it_is_behind_is_told(kind: Kind) -> None:
     assert done_ms < waiting_ms
 
 
-def test_it_ends_with_an_error_when_the_stream_is_deleted(kind: Kind) -> None:
+def test_the_run_ends_with_an_error_when_the_stream_is_deleted(kind: Kind) -> None:
     async def scene(staged: Scene) -> None:
         subscription = staged.start()
         await staged.until_reading(subscription)
@@ -194,7 +194,7 @@ def test_it_ends_with_an_error_when_the_stream_is_deleted(kind: Kind) -> None:
     play(kind, scene)
 
 
-def test_it_stops_at_once_while_nothing_comes(kind: Kind) -> None:
+def test_an_idle_subscription_stops_promptly(kind: Kind) -> None:
     async def scene(staged: Scene) -> float:
         loop = asyncio.get_running_loop()
         subscription = staged.start()
@@ -218,9 +218,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_whatever_happens_to_a_call_everything_comes_once_and_in_order(
-    kind: Kind, name: str
-) -> None:
+def test_read_faults_do_not_lose_repeat_or_reorder_records(kind: Kind, name: str) -> None:
     fault = replace(FAULTS[name], operation=kind.reading)
     assert play(kind, _reads_forty, fault) == numbers(40)
 

@@ -31,7 +31,7 @@ def moved(row: Lease = ROW, by: int = 1) -> Lease:
     return replace(row, counter=row.counter + by)
 
 
-def test_the_fence_is_the_counter_of_the_take_and_stays() -> None:
+def test_the_fence_keeps_its_initial_value_when_the_lease_is_renewed() -> None:
     mine = held()
     mine.judge(Done(moved()), 101.0)
     assert (mine.fence, mine.lease.counter) == (7, 8)
@@ -46,13 +46,13 @@ def test_the_deadline_counts_from_before_the_last_good_write_was_sent() -> None:
     assert mine.deadline_s == 112.0
 
 
-def test_it_renews_after_a_third_of_the_ttl_and_checkpoints_after_a_second() -> None:
+def test_a_lease_is_due_for_renewal_after_a_third_of_the_ttl_or_a_checkpoint_after_1_s() -> None:
     mine = held(100.0)
     assert mine.due_s(moved=False) == pytest.approx(100 + 10 / 3)
     assert mine.due_s(moved=True) == 101.0
 
 
-def test_an_own_write_whose_answer_was_lost_is_adopted_with_its_time() -> None:
+def test_a_write_whose_response_was_lost_is_adopted_with_its_send_time() -> None:
     mine = held(100.0)
     assert mine.judge(Unknown("time-out"), 103.0) is WriteResult.UNKNOWN
     assert mine.judge(Unknown("time-out"), 104.0) is WriteResult.UNKNOWN
@@ -61,7 +61,7 @@ def test_an_own_write_whose_answer_was_lost_is_adopted_with_its_time() -> None:
     assert mine.renewed_s == 103.0
 
 
-def test_a_moved_counter_without_an_unknown_attempt_means_lost() -> None:
+def test_a_changed_counter_without_an_unknown_write_means_the_lease_is_lost() -> None:
     assert held().judge(Refused(moved()), 101.0) is WriteResult.LOST
 
 
@@ -72,7 +72,7 @@ def test_unknown_attempts_at_an_older_counter_do_not_count() -> None:
     assert mine.judge(Refused(moved(by=2)), 103.0) is WriteResult.LOST
 
 
-def test_a_counter_two_ahead_is_not_mine_to_adopt() -> None:
+def test_a_counter_that_is_two_ahead_means_the_lease_is_lost() -> None:
     mine = held()
     mine.judge(Unknown("time-out"), 101.0)
     assert mine.judge(Refused(moved(by=2)), 102.0) is WriteResult.LOST
@@ -89,13 +89,15 @@ def test_a_counter_two_ahead_is_not_mine_to_adopt() -> None:
     ],
     ids=["deleted", "taken", "released", "asked for", "taken later"],
 )
-def test_a_row_that_i_do_not_hold_is_lost_even_after_an_unknown_attempt(row: Lease | None) -> None:
+def test_a_lease_that_is_no_longer_held_is_lost_even_after_an_unknown_write(
+    row: Lease | None,
+) -> None:
     mine = held()
     mine.judge(Unknown("time-out"), 101.0)
     assert mine.judge(Refused(row), 102.0) is WriteResult.LOST
 
 
-def test_a_hand_over_that_began_meanwhile_is_no_loss() -> None:
+def test_a_concurrent_handover_request_does_not_count_as_a_lost_lease() -> None:
     mine = held()
     asked = replace(ROW, owner=OTHER, checkpoint_owner=ME)
     assert mine.judge(Refused(asked), 101.0) is WriteResult.CHANGED
@@ -118,6 +120,6 @@ def test_a_hand_over_that_began_meanwhile_is_no_loss() -> None:
         {"drain_s": None},
     ],
 )
-def test_terms_that_cannot_work_are_refused_by_name(wrong: dict[str, float]) -> None:
+def test_invalid_lease_timings_are_rejected_by_name(wrong: dict[str, float]) -> None:
     with pytest.raises(SettingsError, match=next(iter(wrong))):
         LeaseTimings(**wrong)

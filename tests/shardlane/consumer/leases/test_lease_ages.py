@@ -17,7 +17,7 @@ def test_a_lease_expires_when_a_scan_after_the_ttl_still_shows_its_counter() -> 
     assert seen.is_expired(ROW)
 
 
-def test_a_counter_that_moves_starts_the_wait_again() -> None:
+def test_a_changed_counter_restarts_the_ttl() -> None:
     seen = LeaseAges(10.0)
     seen.saw([ROW], 0.0)
     seen.saw([LATER], 9.0)
@@ -27,7 +27,7 @@ def test_a_counter_that_moves_starts_the_wait_again() -> None:
     assert seen.is_expired(LATER)
 
 
-def test_a_paused_observer_cannot_call_anyone_dead_from_memory() -> None:
+def test_a_lease_does_not_expire_without_a_new_scan() -> None:
     seen = LeaseAges(10.0)
     seen.saw([ROW], 0.0)
     # Fifteen seconds pass without a scan; the row it remembers says nothing about now.
@@ -36,14 +36,14 @@ def test_a_paused_observer_cannot_call_anyone_dead_from_memory() -> None:
     assert not seen.is_expired(LATER)
 
 
-def test_only_the_row_of_the_newest_scan_counts() -> None:
+def test_a_renewed_lease_does_not_expire_under_its_old_counter() -> None:
     seen = LeaseAges(10.0)
     seen.saw([ROW], 0.0)
     seen.saw([LATER], 11.0)
     assert not seen.is_expired(ROW)
 
 
-def test_a_row_that_was_gone_starts_anew_but_stays_known() -> None:
+def test_a_lease_that_reappears_restarts_its_ttl_and_keeps_its_first_seen_time() -> None:
     seen = LeaseAges(10.0)
     seen.saw([ROW], 0.0)
     seen.saw([], 5.0)

@@ -47,12 +47,12 @@ def test_a_lone_worker_takes_everything() -> None:
     assert taken_ids(planned([lease(n) for n in range(3)], A)) == ["s0", "s1", "s2"]
 
 
-def test_a_second_worker_takes_half_of_what_is_free() -> None:
+def test_a_second_worker_takes_free_leases_up_to_half_of_all_shards() -> None:
     rows = [lease(0, A), *(lease(n) for n in range(1, 4))]
     assert len(planned(rows, B).take) == 2
 
 
-def test_nothing_is_taken_from_the_living() -> None:
+def test_unexpired_leases_are_not_taken() -> None:
     rows = [lease(0, A), lease(1, A)]
     assert planned(rows, A) == Plan()
     assert planned(rows, B).take == ()
@@ -67,7 +67,7 @@ def test_a_child_of_an_unfinished_parent_is_not_taken() -> None:
     assert taken_ids(planned([lease(0), lease(1)], A, blocked=frozenset({"s1"}))) == ["s0"]
 
 
-def test_finished_shards_are_nobodys_load() -> None:
+def test_finished_shards_do_not_count_towards_the_load() -> None:
     rows = [lease(0, checkpoint=ENDED), lease(1, A), lease(2)]
     assert taken_ids(planned(rows, A)) == ["s2"]
 
@@ -77,17 +77,17 @@ def test_a_granted_lease_is_taken_whatever_the_target() -> None:
     assert taken_ids(planned(rows, A, held=frozenset({"s0"}))) == ["s1"]
 
 
-def test_a_hand_over_under_way_is_waited_for() -> None:
+def test_a_worker_waits_for_a_handover_in_progress() -> None:
     rows = [lease(0, B, checkpoint_owner=A), lease(1, A), lease(2, A)]
     assert planned(rows, B) == Plan()
 
 
-def test_a_dead_holder_ends_the_wait() -> None:
+def test_a_requested_lease_is_taken_when_it_expires_during_the_handover() -> None:
     rows = [lease(0, B, checkpoint_owner=A)]
     assert taken_ids(planned(rows, B, expired=frozenset({"s0"}))) == ["s0"]
 
 
-def test_a_grant_that_was_asked_for_before_it_was_taken_is_released() -> None:
+def test_a_granted_lease_that_is_requested_before_it_is_taken_is_released() -> None:
     """A was granted s0 and B asked for it at once: nobody reads it, so nobody would drain it."""
     rows = [lease(0, B, checkpoint_owner=A), lease(1, A)]
     found = planned(rows, A, held=frozenset({"s1"}))
@@ -126,18 +126,18 @@ def test_a_large_target_is_requested_within_fifty_scans():
     assert len(planned([lease(n, A) for n in range(1_000)], B).ask) == 10
 
 
-def test_only_owners_that_answer_are_asked() -> None:
+def test_a_kcl_worker_is_not_asked_for_a_handover() -> None:
     rows = [lease(n, "kcl-worker-1") for n in range(4)]
     assert planned(rows, A).ask == ()
 
 
-def test_a_difference_of_one_is_even_enough() -> None:
+def test_a_difference_of_one_lease_causes_no_handover() -> None:
     rows = [lease(0, A), lease(1, A), lease(2, B)]
     assert planned(rows, B).ask == ()
     assert planned(rows, A).ask == ()
 
 
-def test_workers_do_not_all_run_for_the_same_free_lease() -> None:
+def test_workers_choose_free_leases_in_random_order() -> None:
     rows = [lease(0, A), lease(1, B), *(lease(n) for n in range(2, 20))]
     first = {planned(rows, C, seed=seed).take[0].shard_id for seed in range(20)}
     assert len(first) > 3
@@ -149,7 +149,7 @@ def test_workers_do_not_all_run_for_the_same_free_lease() -> None:
     seed=st.integers(0, 10_000),
 )
 @example(shards=12, workers=5, seed=0)  # a grant is asked for before it is taken
-def test_workers_that_follow_their_plans_share_evenly_and_come_to_rest(
+def test_workers_that_follow_their_plans_reach_a_stable_even_distribution(
     shards: int, workers: int, seed: int
 ) -> None:
     """All of them plan on the same scan, then act in random order, under the store's rules."""

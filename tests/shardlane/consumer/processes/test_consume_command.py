@@ -52,7 +52,7 @@ def test_a_stop_does_not_wait_for_a_silent_subscription(
     ],
     ids=["plain", "async", "batch"],
 )
-def test_it_hands_records_to_any_kind_of_handler_and_says_what_it_did(
+def test_the_command_runs_each_kind_of_handler_and_prints_a_summary(
     services: LocalServices,
     start: StartConsumer,
     handler: str,
@@ -76,7 +76,7 @@ def test_it_hands_records_to_any_kind_of_handler_and_says_what_it_did(
     assert metrics["RecordsHandled"] == 3
 
 
-def test_what_could_not_be_drained_is_named_and_is_the_exit_status(
+def test_an_incomplete_drain_is_reported_and_exits_with_status_1(
     services: LocalServices, start: StartConsumer
 ) -> None:
     services.create_stream("undrained", shards=1)
@@ -90,7 +90,9 @@ def test_what_could_not_be_drained_is_named_and_is_the_exit_status(
     assert "not drained: shardId-000000000000 (1 running); those records will be" in ended.said
 
 
-def test_a_second_signal_ends_it_at_once(services: LocalServices, start: StartConsumer) -> None:
+def test_a_second_signal_ends_the_process_immediately(
+    services: LocalServices, start: StartConsumer
+) -> None:
     services.create_stream("twice", shards=1)
     services.put("twice", ("1", "a"))
     consumer = start("c", services, "twice", "--start", "horizon", handler="hang")
@@ -100,7 +102,7 @@ def test_a_second_signal_ends_it_at_once(services: LocalServices, start: StartCo
     assert consumer.stop().status == 130
 
 
-def test_a_poison_key_is_parked_and_redriven_by_itself_when_the_cause_is_gone(
+def test_a_poison_key_is_parked_and_redriven_automatically_after_the_fix(
     services: LocalServices, start: StartConsumer, tmp_path: Path
 ) -> None:
     services.create_stream("parked", shards=1)

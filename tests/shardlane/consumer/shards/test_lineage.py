@@ -36,7 +36,7 @@ def test_a_merged_child_waits_for_both_parents() -> None:
     assert is_startable(child, both, listed)
 
 
-def test_a_trimmed_parent_is_a_finished_one() -> None:
+def test_a_trimmed_parent_counts_as_finished() -> None:
     child = row("c", "p")
     assert is_startable(child, table(child), {"c"})
 
@@ -46,7 +46,7 @@ def test_a_parent_that_is_listed_without_a_row_is_not_finished() -> None:
     assert not is_startable(child, table(child), {"c", "p"})
 
 
-def test_without_a_listing_newer_than_the_row_nothing_is_said_about_a_missing_parent() -> None:
+def test_a_child_with_a_missing_parent_does_not_start_without_a_newer_listing() -> None:
     child = row("c", "p")
     assert not is_startable(child, table(child), None)
 
@@ -91,7 +91,7 @@ def test_a_child_that_is_listed_but_has_no_row_yet_keeps_its_parents_row() -> No
     assert deletable(table(parent), set()) == [parent]
 
 
-def test_shards_are_read_from_both_of_the_services_shapes() -> None:
+def test_listed_shards_and_child_shards_are_parsed_alike() -> None:
     keys = {"StartingHashKey": "0", "EndingHashKey": "7"}
     listed = {
         "ShardId": "c",

@@ -31,13 +31,13 @@ def gaps_s(starts: list[float]) -> list[float]:
     return [later - earlier for earlier, later in pairwise(starts)]
 
 
-def test_after_its_first_wait_a_reader_polls_on_the_dot() -> None:
+def test_a_reader_polls_at_exact_intervals_after_its_first_wait() -> None:
     first, *others = gaps_s(starts_of(Pace(Pacing(interval_s=0.5)), 60.0, Random(1)))
     assert 0.5 <= first < 1.0
     assert others == pytest.approx([0.5] * len(others))
 
 
-def test_readers_that_start_together_do_not_stay_together() -> None:
+def test_readers_that_start_together_spread_their_polls_over_the_interval() -> None:
     random = Random(2)
     readers = [starts_of(Pace(Pacing(interval_s=5.0)), 60.0, random) for _ in range(500)]
     phases = sorted(starts[-1] % 5.0 for starts in readers)
@@ -76,7 +76,7 @@ def test_a_record_waits_no_longer_than_the_interval() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_second_has_more_reads_than_the_share_whatever_happens(seed: int) -> None:
+def test_a_reader_never_exceeds_its_share_of_reads_per_second(seed: int) -> None:
     random = Random(seed)
     share = random.choice((5.0, 2.5, 1.0))
     pace = Pace(Pacing(interval_s=random.choice((0.0, 0.2, 1.0)), reads_per_s=share))
@@ -93,7 +93,7 @@ def test_no_second_has_more_reads_than_the_share_whatever_happens(seed: int) -> 
     assert min(gaps_s(starts)) >= 1 / share - 1e-9
 
 
-def test_a_refusal_makes_it_leave_room_for_a_minute() -> None:
+def test_a_throttled_reader_slows_down_for_a_minute() -> None:
     random, pace = Random(4), Pace(Pacing(interval_s=0.2))
     before = starts_of(pace, 30.0, random)
     pace.started(pace.due_s)
@@ -114,7 +114,7 @@ def test_a_refusal_makes_it_leave_room_for_a_minute() -> None:
     [lambda: TokenBucket(5.0, 5.0), lambda: TokenBucket(5.0, 1.0)],
     ids=["burst", "no-burst"],
 )
-def test_it_starves_no_other_reader_of_its_shard(
+def test_a_reader_does_not_starve_other_readers_of_its_shard(
     limiter: Callable[[], TokenBucket], others: int
 ) -> None:
     """Others that ask once a second and come back a second after a refusal: as Lambda's poller."""

@@ -89,7 +89,7 @@ async def test_retries_of_a_blocked_key_do_not_flush_the_open_batch(stage):
     assert calls == [20]
 
 
-async def test_rejected_records_are_retried_together_and_judged_alone(stage):
+async def test_rejected_records_are_retried_together_and_settled_separately(stage):
     async def handle(records):
         calls.append(numbers := numbers_of(records))
         errors = {7: ValueError("invalid")}

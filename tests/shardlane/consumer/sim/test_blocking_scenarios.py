@@ -82,7 +82,7 @@ def test_leases_can_be_taken_while_handlers_block():
     assert (lost, len(set(data))) == (0, RECORDS)
 
 
-def test_without_the_gate_the_leases_are_lost(monkeypatch):
+def test_blocking_handlers_cost_leases_if_their_tasks_are_not_gated(monkeypatch):
     monkeypatch.setattr(Gate, "gated", lambda self, coroutine, worker: coroutine)
     assert consume(at_once, 0.3)[0] > 0
 

@@ -38,7 +38,7 @@ def first_breaking(bug: Bug) -> int | None:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
-def test_the_checker_finds(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_checker_detects_each_planted_bug(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     bug(monkeypatch)
     assert first_breaking(bug) is not None
 
@@ -57,7 +57,7 @@ def test_an_error_in_a_seek_breaks_the_history(monkeypatch):
     assert "raised AttributeError" in str(result.breach)
 
 
-def test_a_breaking_history_is_made_shorter(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_history_is_shrunk_to_fewer_events(monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[0](monkeypatch)
     seed = first_breaking(BUGS[0])
     assert seed is not None

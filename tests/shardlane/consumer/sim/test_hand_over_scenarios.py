@@ -45,11 +45,13 @@ async def asked_too_early(stage: Stage) -> float:
     return asyncio.get_running_loop().time() - began_s
 
 
-def test_who_has_not_taken_it_yet_releases_it_and_the_asker_reads_on() -> None:
+def test_a_lease_that_is_requested_before_it_is_taken_is_handed_over_promptly() -> None:
     assert play(asked_too_early) < 5
 
 
-def test_otherwise_it_would_have_to_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_release_an_untaken_lease_must_expire_before_its_handover(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     make = lease_plan.Plan
 
     def without_releases(take: object, ask: object, release: object) -> lease_plan.Plan:
@@ -84,7 +86,9 @@ class _StoreOf(SharedMemoryStore):
         return await super().open(stream)
 
 
-async def test_a_take_without_an_answer_is_released_and_not_read_twice(stage: Stage) -> None:
+async def test_a_take_with_a_lost_response_is_released_and_the_shard_is_read_once(
+    stage: Stage,
+) -> None:
     """The first worker took the shard and does not know it: it must not read it, for the second
     one will."""
     stage.store = _StoreOf(_LosesTakes())

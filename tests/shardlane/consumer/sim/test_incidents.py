@@ -216,7 +216,7 @@ async def test_a_hot_parked_key_drains_while_it_keeps_receiving(stage, per_s, la
     await app.recovers(20)
 
 
-async def test_a_recoverable_key_does_not_wait_behind_hopeless_ones(stage):
+async def test_a_recoverable_key_does_not_wait_behind_permanently_failing_keys(stage):
     app = App(stage, bad_data)
     app.park(f"bad-{n}" for n in range(1_000 if FULL else 150))
     app.start()

@@ -20,7 +20,7 @@ RARELY = Source.polling(2)
 
 
 @pytest.mark.parametrize("scenario", scenarios(4), ids=lambda each: each.title)
-def test_a_fleet_is_soon_even_and_then_moves_no_lease(scenario):
+def test_a_fleet_balances_within_20_seconds_and_then_moves_no_lease(scenario):
     figures = run_virtual(measure(scenario, shards=60, seed=1))
     assert figures.even_after_s < 20
     assert figures.moves <= 1.4 * scenario.min_moves(60)

@@ -80,14 +80,14 @@ async def _subscribes_without_the_table(stage: Stage) -> list[float]:
     return subscribed
 
 
-def test_it_subscribes_only_while_its_lease_is_fresh() -> None:
+def test_a_worker_subscribes_only_while_its_lease_is_fresh() -> None:
     """Whoever took the lease meanwhile keeps the subscription."""
     subscribed = play(_subscribes_without_the_table)
     assert subscribed
     assert min(subscribed) >= 8
 
 
-def test_without_asking_for_a_write_it_would_evict_the_next_owner(
+def test_without_lease_confirmation_a_worker_subscribes_with_a_stale_lease(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def confirm(self: ShardConsumer, since_s: float) -> None:

@@ -157,11 +157,13 @@ def lost_in_bad_weather() -> int:
     return play(scene)
 
 
-def test_lost_answers_cost_no_lease() -> None:
+def test_lost_responses_cost_no_lease() -> None:
     assert lost_in_bad_weather() == 0
 
 
-def test_without_adopting_ones_own_writes_they_would(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_responses_cost_leases_if_unknown_writes_are_not_adopted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     refused = HeldLease._refused
 
     def never_adopts(self: HeldLease, answer: Any) -> WriteResult:
@@ -193,7 +195,9 @@ def test_a_blocked_handler_and_a_full_channel_cost_no_lease() -> None:
     assert lost_behind_a_full_channel() == 0
 
 
-def test_if_renewal_waited_for_the_channel_they_would(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_channel_costs_leases_if_renewal_waits_for_the_channel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     renewal: Callable[..., Any] = ShardConsumer._renewal
 
     def behind_the_channel(self: ShardConsumer, now_s: float) -> Any:
@@ -230,7 +234,7 @@ def test_no_process_reads_a_shard_twice() -> None:
     assert play(scene, shards=2) <= 10
 
 
-async def test_a_row_that_someone_deleted_is_made_anew_at_the_horizon(stage: Stage) -> None:
+async def test_a_deleted_lease_is_recreated_at_the_horizon(stage: Stage) -> None:
     stage.put("1")
     alone = stage.start()
     await stage.until(1)
@@ -242,7 +246,7 @@ async def test_a_row_that_someone_deleted_is_made_anew_at_the_horizon(stage: Sta
     assert stage.data == ["1", "1"]
 
 
-def test_two_processes_with_leases_of_their_own_on_one_consumer_are_told() -> None:
+def test_processes_with_separate_leases_on_one_consumer_raise_consumer_evicted() -> None:
     """They would end each other's subscriptions for ever."""
 
     async def scene(stage: Stage) -> None:
@@ -256,7 +260,7 @@ def test_two_processes_with_leases_of_their_own_on_one_consumer_are_told() -> No
         play(scene)
 
 
-def test_twenty_instances_that_start_together_do_not_storm_the_service() -> None:
+def test_twenty_instances_that_start_together_make_few_control_plane_calls() -> None:
     async def scene(stage: Stage) -> Counter[str]:
         instances = [stage.start() for _ in range(20)]
         await asyncio.sleep(30)
@@ -285,7 +289,9 @@ async def test_the_fence_grows_with_every_owner(stage: Stage) -> None:
     assert fences == sorted(set(fences))
 
 
-async def test_a_handler_is_told_and_cancelled_when_its_lease_is_lost(stage: Stage) -> None:
+async def test_a_handler_is_cancelled_and_sees_lease_lost_when_its_lease_is_lost(
+    stage: Stage,
+) -> None:
     told: list[Any] = []
 
     async def long(record: Record) -> None:
@@ -350,7 +356,7 @@ async def test_a_lease_table_that_takes_two_seconds_works(stage: Stage) -> None:
     )
 
 
-async def test_one_that_is_too_slow_is_said_loudly_and_counts_as_lag(
+async def test_a_lease_table_that_is_too_slow_logs_a_warning_and_increases_the_lag(
     stage: Stage,
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -53,7 +53,7 @@ def parked(store: MemoryParkingStore, key: str) -> list[bytes | None]:
 @pytest.mark.parametrize(
     "plan", [WorkerPlan(), workers(3, by_key), workers(3)], ids=["loop", "keyed", "pool"]
 )
-async def test_a_poison_record_and_what_follows_of_its_key_are_parked(
+async def test_a_poison_record_and_the_later_records_of_its_key_are_parked(
     stage: Stage, plan: WorkerPlan
 ) -> None:
     store, lot = lot_of(stage)
@@ -89,7 +89,7 @@ class Transactions(MemoryParkingStore):
 
 
 @pytest.mark.parametrize("plan", [WorkerPlan(), workers(3, by_key)], ids=["loop", "keyed"])
-async def test_what_waits_behind_a_poison_record_is_parked_fifty_at_a_time(
+async def test_records_behind_a_poison_record_are_parked_fifty_at_a_time(
     stage: Stage, plan: WorkerPlan
 ) -> None:
     """Of its key alone: what another key put among it is handled."""
@@ -115,7 +115,7 @@ async def test_what_waits_behind_a_poison_record_is_parked_fifty_at_a_time(
     assert stage.rows[SHARD].checkpoint.value == last
 
 
-async def test_a_batch_of_a_quarantined_key_is_parked_together(stage: Stage) -> None:
+async def test_a_batch_of_records_of_a_parked_key_is_parked_together(stage: Stage) -> None:
     seen: list[str] = []
 
     async def fail_batch(records: Sequence[Record]) -> None:
@@ -149,7 +149,7 @@ class Choosy(Transactions):
         return super().park_behind(consumer, hash_, records, owner)
 
 
-async def test_a_record_that_the_lot_refuses_holds_up_only_what_follows_of_its_key(
+async def test_a_record_that_the_lot_rejects_blocks_only_later_records_of_its_key(
     stage: Stage,
 ) -> None:
     assert isinstance(stage.store, SharedMemoryStore)
@@ -171,7 +171,7 @@ async def test_a_record_that_the_lot_refuses_holds_up_only_what_follows_of_its_k
     assert stage.rows[SHARD].checkpoint.value != last
 
 
-async def test_a_new_owner_knows_what_is_parked(stage: Stage) -> None:
+async def test_a_new_owner_parks_new_records_of_an_already_parked_key(stage: Stage) -> None:
     store, lot = lot_of(stage)
     stage.put("poison", "alice")
     first = stage.start(fail_poison, on_failure=park(lot))
@@ -213,7 +213,9 @@ def lift(store: MemoryParkingStore, key: str) -> None:
 @pytest.mark.parametrize(
     "plan", [WorkerPlan(), workers(3, by_key), workers(3)], ids=["loop", "keyed", "pool"]
 )
-async def test_a_parked_key_heals_by_itself_in_order(stage: Stage, plan: WorkerPlan) -> None:
+async def test_a_parked_key_recovers_automatically_and_in_order(
+    stage: Stage, plan: WorkerPlan
+) -> None:
     """Through the lanes, as all records: nothing of it overtakes, and nobody is needed."""
     broken = True
 
@@ -240,7 +242,7 @@ async def test_a_parked_key_heals_by_itself_in_order(stage: Stage, plan: WorkerP
     assert running.stats().counters.redriven >= 5
 
 
-async def test_a_redrive_may_be_asked_for_and_a_stop_waits_for_its_record(stage: Stage) -> None:
+async def test_a_stop_waits_for_the_running_record_of_a_requested_redrive(stage: Stage) -> None:
     broken = True
 
     async def slow(record: Record) -> None:
@@ -266,7 +268,7 @@ async def test_a_redrive_may_be_asked_for_and_a_stop_waits_for_its_record(stage:
     assert key.holder is None
 
 
-async def test_an_outage_is_not_poison_and_passes(stage: Stage) -> None:
+async def test_an_outage_parks_few_keys_and_the_other_keys_resume_after_it(stage: Stage) -> None:
     """Thirty keys of thirty fail: a few may be poison, the others wait until it is over."""
     broken = True
 
@@ -290,7 +292,7 @@ async def test_an_outage_is_not_poison_and_passes(stage: Stage) -> None:
     assert handled == {f"key-{key}": 3 for key in range(30) if f"key-{key}" not in still_parked}
 
 
-async def test_a_full_lot_holds_up_the_next_key(stage: Stage) -> None:
+async def test_a_full_lot_blocks_the_next_failing_key(stage: Stage) -> None:
     store, lot = lot_of(stage, most=2)
     running = stage.start(fail_poison, workers(4, by_key), on_failure=park(lot, 1))
     for number in range(3):
@@ -369,7 +371,7 @@ def faulty(stage: Stage) -> tuple[Faulty, ParkingLot]:
     return store, ParkingLot(consumer="app", store=store)
 
 
-async def test_nothing_starts_before_the_quarantined_keys_are_known(stage: Stage) -> None:
+async def test_no_record_starts_before_the_parked_keys_are_read(stage: Stage) -> None:
     store, lot = faulty(stage)
     store.down = True
     stage.put("1", "alice")
@@ -381,7 +383,7 @@ async def test_nothing_starts_before_the_quarantined_keys_are_known(stage: Stage
     await stage.until(1, within_s=10)
 
 
-async def test_while_the_lot_is_away_a_poison_key_waits_and_others_go_on(stage: Stage) -> None:
+async def test_an_unavailable_lot_blocks_only_the_poison_key(stage: Stage) -> None:
     store, lot = faulty(stage)
     running = stage.start(fail_poison, workers(2, by_key), on_failure=park(lot, 1))
     await asyncio.sleep(1)
@@ -397,7 +399,7 @@ async def test_while_the_lot_is_away_a_poison_key_waits_and_others_go_on(stage: 
     assert "a1" not in stage.data
 
 
-async def test_what_a_lot_refuses_for_good_holds_up_its_key(stage: Stage) -> None:
+async def test_a_permanent_parking_error_blocks_the_key_and_is_reported(stage: Stage) -> None:
     store, lot = faulty(stage)
     running = stage.start(fail_poison, on_failure=park(lot, 1))
     await asyncio.sleep(1)
@@ -439,13 +441,13 @@ async def _outlive(record: Record) -> None:
     raise RuntimeError("late")
 
 
-async def test_who_has_lost_its_lease_parks_nothing(stage: Stage) -> None:
+async def test_a_worker_that_has_lost_its_lease_parks_nothing(stage: Stage) -> None:
     store = await _zombie(stage, _outlive)
     assert store.parkings == [First.NOT_OWNER]
     assert not store.keys("app")
 
 
-async def test_without_the_check_of_the_lease_it_would(
+async def test_without_the_owner_check_a_former_owner_parks_a_record(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SharedTable, "owner_check", lambda self, shard_id, me: None)

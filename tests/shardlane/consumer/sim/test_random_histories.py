@@ -41,7 +41,7 @@ FOUND = {
 
 
 @pytest.mark.parametrize("seed", FOUND, ids=FOUND.get)
-def test_a_history_that_was_found_keeps_the_contract(seed: int) -> None:
+def test_seeds_that_once_failed_keep_the_contract(seed: int) -> None:
     breach = breach_of(basic(seed))
     assert breach is None, breach
 
@@ -51,7 +51,7 @@ def test_the_same_seed_plays_the_same_history() -> None:
 
 
 @pytest.mark.long("it runs many seeded histories")
-def test_histories_have_a_bit_of_everything() -> None:
+def test_random_histories_cover_the_main_events_settings_and_outcomes() -> None:
     """Else the others would say little."""
     histories = [drawn(seed) for seed in range(SEEDS)]
     kinds = {event.kind for history in histories for event in history.events}

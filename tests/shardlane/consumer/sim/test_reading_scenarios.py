@@ -105,7 +105,9 @@ async def test_polling_at_the_tip_keeps_its_interval(stage: Stage) -> None:
     assert 18 <= (stage.port.calls["GetRecords"] - before) <= 20
 
 
-async def test_a_reader_that_is_behind_goes_on_at_once_but_within_its_share(stage: Stage) -> None:
+async def test_a_lagging_reader_polls_at_its_rate_limit_instead_of_its_interval(
+    stage: Stage,
+) -> None:
     for number in range(40):
         stage.put(str(number))
     await asyncio.sleep(1)
@@ -180,7 +182,7 @@ async def test_lag_grows_while_no_read_succeeds(stage: Stage) -> None:
     assert later == pytest.approx(60_000, abs=500)
 
 
-async def test_the_oldest_unsettled_record_says_which_key_is_late(stage: Stage) -> None:
+async def test_stats_name_the_key_of_the_oldest_unsettled_record(stage: Stage) -> None:
     hold = asyncio.Event()
 
     async def held(record: Record) -> None:
@@ -196,7 +198,7 @@ async def test_the_oldest_unsettled_record_says_which_key_is_late(stage: Stage) 
 
 
 @EACH_SOURCE
-async def test_a_checkpoint_older_than_what_is_left_falls_to_the_horizon(
+async def test_an_expired_checkpoint_falls_back_to_the_horizon(
     stage: Stage, source: Source
 ) -> None:
     stage.put("1")
@@ -333,7 +335,7 @@ class Broken:
 
 @pytest.mark.parametrize("how", ["end", "truncate", "break", "silence"])
 @pytest.mark.parametrize("after", [0, 1, 2])
-async def test_however_a_subscription_ends_the_next_one_goes_on_where_it_was(
+async def test_a_new_subscription_resumes_at_the_position_where_the_previous_one_ended(
     stage: Stage, how: str, after: int
 ) -> None:
     first = True
@@ -366,7 +368,9 @@ async def test_a_silent_subscription_is_given_up_after_35_seconds(stage: Stage) 
     assert 35 <= second - first < 37
 
 
-async def test_waiting_for_the_handler_is_not_silence(stage: Stage) -> None:
+async def test_waiting_for_a_slow_handler_does_not_trigger_the_silence_timeout(
+    stage: Stage,
+) -> None:
     waited = False
 
     async def slow(record: Record) -> None:
@@ -397,7 +401,7 @@ async def test_subscriptions_of_one_shard_are_five_seconds_apart(stage: Stage) -
     assert min(b - a for a, b in itertools.pairwise(times)) >= 5
 
 
-async def test_subscriptions_that_end_at_once_are_opened_ever_more_rarely_and_counted(
+async def test_subscriptions_that_end_immediately_back_off_and_count_as_errors(
     stage: Stage,
 ) -> None:
     stage.port.events = lambda source: Broken(source, 0, "end")
@@ -417,7 +421,7 @@ async def test_subscriptions_that_end_at_once_are_opened_ever_more_rarely_and_co
     assert data == ["0"]
 
 
-async def test_in_use_is_tried_again_every_second_and_passes(stage: Stage) -> None:
+async def test_resource_in_use_is_retried_every_second_until_it_succeeds(stage: Stage) -> None:
     """Another subscription of the same consumer is too fresh."""
     refusals = 3
 

@@ -23,7 +23,7 @@ class LoopClock:
 
 
 @pytest.mark.parametrize("owner", ["stays", "stops", "crashes"])
-async def test_the_records_are_replayed_by_whoever_owns_the_shard(stage, owner):
+async def test_a_seek_during_a_redrive_replays_the_records_on_the_current_owner(stage, owner):
     async def fail_once(record):
         if len(stage.seen) == 1:
             raise Park("not yet")

@@ -42,7 +42,9 @@ class Silent:
 
 
 @pytest.mark.parametrize("source", [Source.polling(5.0), Source.fan_out("app")])
-async def test_idle(stage: Stage, source: Source) -> None:
+async def test_an_idle_worker_stops_promptly_and_releases_its_lease(
+    stage: Stage, source: Source
+) -> None:
     subscription = stage.start(source=source)
     await asyncio.sleep(8.5)
     took_s, ending = await timed_stop(stage, subscription)
@@ -52,14 +54,14 @@ async def test_idle(stage: Stage, source: Source) -> None:
     assert owner is None
 
 
-async def test_in_a_silent_subscription(stage: Stage) -> None:
+async def test_a_stop_does_not_wait_for_a_silent_subscription(stage: Stage) -> None:
     stage.port.events = Silent
     subscription = stage.start(source=Source.fan_out("app"))
     await asyncio.sleep(10)
     assert (await timed_stop(stage, subscription))[0] < 0.5
 
 
-async def test_in_a_handler_of_ten_seconds(stage: Stage) -> None:
+async def test_a_stop_waits_for_a_running_handler_and_checkpoints_its_record(stage: Stage) -> None:
     async def long(record: Record) -> None:
         await asyncio.sleep(10)
 
@@ -75,7 +77,7 @@ async def test_in_a_handler_of_ten_seconds(stage: Stage) -> None:
     assert seen == "0"
 
 
-async def test_in_a_handler_that_does_not_end(stage: Stage) -> None:
+async def test_a_stop_abandons_a_hanging_handler_after_30_seconds(stage: Stage) -> None:
     """After 30 seconds the lease is given up at the mark, and the exit says so."""
 
     async def endless(record: Record) -> None:
@@ -91,7 +93,7 @@ async def test_in_a_handler_that_does_not_end(stage: Stage) -> None:
     assert owner is None
 
 
-async def test_with_a_full_channel(stage: Stage) -> None:
+async def test_a_stop_with_a_full_channel_is_prompt_and_repeats_no_record(stage: Stage) -> None:
     async def slow(record: Record) -> None:
         await asyncio.sleep(2)
 
@@ -109,7 +111,7 @@ async def test_with_a_full_channel(stage: Stage) -> None:
     assert duplicates == 0
 
 
-async def test_while_a_key_backs_off(stage: Stage) -> None:
+async def test_a_stop_does_not_wait_for_a_key_in_backoff(stage: Stage) -> None:
     async def failing(record: Record) -> None:
         raise RuntimeError("always")
 
@@ -123,7 +125,9 @@ async def test_while_a_key_backs_off(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("operation", ["DescribeStreamSummary", "GetShardIterator", "ListShards"])
-async def test_while_the_service_does_not_answer(stage: Stage, operation: str) -> None:
+async def test_a_stop_does_not_wait_for_an_unreachable_service(
+    stage: Stage, operation: str
+) -> None:
     def fail(called: str, request: Mapping[str, Any]) -> None:
         if called == operation:
             raise KinesisUnreachable("no answer")
@@ -134,7 +138,7 @@ async def test_while_the_service_does_not_answer(stage: Stage, operation: str) -
     assert (await timed_stop(stage, subscription))[0] < 0.5
 
 
-async def test_while_others_hold_every_lease(stage: Stage) -> None:
+async def test_a_worker_without_leases_stops_promptly(stage: Stage) -> None:
     stage.start()
     await asyncio.sleep(5)
     waiting = stage.start()
@@ -143,7 +147,7 @@ async def test_while_others_hold_every_lease(stage: Stage) -> None:
     assert (await timed_stop(stage, waiting))[0] < 2
 
 
-async def test_before_it_has_begun_and_twice(stage: Stage) -> None:
+async def test_stopping_twice_during_startup_ends_the_run_cleanly(stage: Stage) -> None:
     subscription = stage.start()
     await asyncio.sleep(0)
     subscription.stop()
@@ -151,7 +155,7 @@ async def test_before_it_has_begun_and_twice(stage: Stage) -> None:
     assert (await stage.stop(subscription)).is_clean
 
 
-def test_what_no_waiting_cures_ends_the_run_and_releases_what_is_held() -> None:
+def test_a_permanent_error_ends_the_run_and_releases_the_leases() -> None:
     async def scene(stage: Stage) -> str | None:
         def deny(operation: str, request: Mapping[str, Any]) -> None:
             if operation == "GetRecords":
@@ -167,7 +171,7 @@ def test_what_no_waiting_cures_ends_the_run_and_releases_what_is_held() -> None:
     assert play(scene, shards=2) is None
 
 
-async def test_an_ending_says_what_was_done(stage: Stage) -> None:
+async def test_the_result_of_a_run_includes_its_counters(stage: Stage) -> None:
     for number in range(5):
         stage.put(str(number))
     subscription = stage.start()

@@ -100,7 +100,7 @@ async def test_a_call_that_starts_in_the_first_half_keeps_all_of_drain_s(stage):
 
 
 @pytest.mark.parametrize("batches", [False, True])
-async def test_no_retry_starts_in_the_second_half(stage, monkeypatch, batches):
+async def test_no_retry_starts_in_the_second_half_of_a_drain(stage, monkeypatch, batches):
     async def handle(given):
         if batches or given.text() == "fails":
             await asyncio.sleep(4)

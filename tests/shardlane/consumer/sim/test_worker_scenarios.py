@@ -51,7 +51,7 @@ def busy(stage: Stage, plan: WorkerPlan, keys: Sequence[str]) -> Any:
     [(ONE_LOOP, 1, 1), (workers(3), 3, 3), (workers(8, by_key), 2, 1)],
     ids=["one loop", "a pool", "by key"],
 )
-async def test_how_many_handlers_run_at_once(
+async def test_the_worker_plan_limits_concurrent_calls_overall_and_per_key(
     stage: Stage, plan: WorkerPlan, at_once: int, of_one_key: int
 ) -> None:
     keys = ["alice", "alice", "alice", "bob", "bob", "bob"]
@@ -85,7 +85,7 @@ async def test_a_lane_keeps_the_order_of_its_keys(stage: Stage) -> None:
         assert mine == sorted(mine)
 
 
-async def test_another_key_function_keeps_the_order_of_what_it_says(stage: Stage) -> None:
+async def test_records_with_the_same_custom_key_keep_their_order(stage: Stage) -> None:
     for number in range(20):
         stage.put(str(number), f"key-{number}")
 
@@ -97,7 +97,7 @@ async def test_another_key_function_keeps_the_order_of_what_it_says(stage: Stage
     assert stage.data == [str(number) for number in range(20)]
 
 
-def test_records_without_partition_keys_are_handled_side_by_side_and_none_is_passed() -> None:
+def test_records_without_partition_keys_run_concurrently_and_none_is_skipped() -> None:
     """An on-demand stream with the record distribution AUTO leaves the key out."""
     running, most = 0, 0
 
@@ -171,19 +171,19 @@ def test_a_failed_record_comes_again_before_anything_later_of_its_key() -> None:
     assert (stats.counters.retries, stats.counters.failures) == (2, 2)
 
 
-def test_other_keys_go_on_meanwhile() -> None:
+def test_other_keys_continue_while_a_failed_record_waits_for_its_retry() -> None:
     seen, _ = seen_with(FailurePolicy.stop(3, Backoff(1000, 1, 1000)), attempts=2)
     assert seen.index("3") < seen.index("2")
 
 
-def test_stop_holds_up_the_key_until_the_record_is_handled() -> None:
+def test_the_stop_policy_blocks_the_key_until_the_record_is_handled() -> None:
     seen, stats = seen_with(FailurePolicy.stop(1, QUICK), attempts=20)
     assert seen.count("0") == 21
     assert seen[-1] == "2"
     assert stats.held == ()
 
 
-def test_what_stop_holds_up_is_told() -> None:
+def test_stats_report_a_key_that_the_stop_policy_blocks() -> None:
     seen, stats = seen_with(FailurePolicy.stop(2, QUICK), attempts=10_000)
     assert "2" not in seen
     (held,) = stats.held
@@ -194,14 +194,14 @@ def test_what_stop_holds_up_is_told() -> None:
     assert stats.lag_ms == pytest.approx(60_000, abs=500)
 
 
-def test_drop_forgets_the_record_and_its_key_goes_on() -> None:
+def test_drop_discards_the_record_and_its_key_continues() -> None:
     seen, stats = seen_with(FailurePolicy.drop(2, QUICK), attempts=10)
     assert [data for data in seen if data in "02"] == ["0", "0", "2"]
     assert stats.counters.dropped == 1
     assert stats.shards[0].unsettled == 0
 
 
-def test_a_policy_by_exception_class() -> None:
+def test_the_exception_class_selects_the_failure_policy() -> None:
     policies = {ValueError: FailurePolicy.stop(), Exception: FailurePolicy.drop()}
     seen, stats = seen_with(policies, attempts=1)
     assert seen.count("0") == 1
@@ -209,7 +209,7 @@ def test_a_policy_by_exception_class() -> None:
 
 
 @pytest.mark.parametrize("broken", [lambda record: 1 // 0, lambda record: 7], ids=["raises", "int"])
-async def test_a_record_whose_key_cannot_be_told_has_failed_and_its_policy_decides(
+async def test_the_failure_policy_applies_to_a_record_whose_key_function_fails(
     stage: Stage, broken: Any
 ) -> None:
     def key(record: Record) -> str:
@@ -357,7 +357,7 @@ def test_a_batch_has_up_to_its_size_whatever_the_channel_holds() -> None:
     assert [data for each in got for data in each] == [str(number) for number in range(250)]
 
 
-def test_a_batch_waits_for_more_no_longer_than_asked() -> None:
+def test_a_batch_waits_at_most_wait_ms_for_more_records() -> None:
     async def feed(stage: Stage) -> None:
         await asyncio.sleep(3)
         for number in range(4):
@@ -415,13 +415,13 @@ def test_in_a_failing_batch_a_key_does_not_overtake_its_failed_record() -> None:
 
 
 @pytest.mark.parametrize("count", [0, -1, 5000, True, 1.5])
-def test_a_number_of_workers_that_makes_no_sense(count: Any) -> None:
+def test_an_invalid_number_of_workers_is_rejected(count: Any) -> None:
     with pytest.raises(SettingsError, match="workers"):
         workers(count)
 
 
 @pytest.mark.parametrize(("size", "wait_ms"), [(0, 50), (10_001, 50), (10, -1)])
-def test_a_batch_that_makes_no_sense(size: int, wait_ms: float) -> None:
+def test_an_invalid_batch_size_or_wait_is_rejected(size: int, wait_ms: float) -> None:
     async def handle(records: Sequence[Record]) -> None:
         """Never called."""
 
@@ -429,14 +429,14 @@ def test_a_batch_that_makes_no_sense(size: int, wait_ms: float) -> None:
         asyncio.run(Subscription("s").run_batches(handle, size=size, wait_ms=wait_ms))
 
 
-def test_stats_and_seek_need_a_run() -> None:
+def test_stats_and_seek_require_a_running_subscription() -> None:
     with pytest.raises(ConsumerError, match="requires a running"):
         Subscription("s").stats()
     with pytest.raises(ConsumerError, match="call run first"):
         asyncio.run(Subscription("s").seek(Position.horizon()))
 
 
-def test_one_run_at_a_time() -> None:
+def test_run_is_rejected_while_the_subscription_is_already_running() -> None:
     async def scene(stage: Stage) -> None:
         subscription = stage.start()
         await asyncio.sleep(1)
@@ -446,7 +446,7 @@ def test_one_run_at_a_time() -> None:
         play(scene)
 
 
-def test_a_stream_needs_a_name() -> None:
+def test_an_empty_stream_name_is_rejected() -> None:
     with pytest.raises(SettingsError, match="name or the ARN"):
         Subscription("")
 
@@ -489,7 +489,7 @@ async def test_a_plain_batch_handler_that_returns_a_coroutine_has_handled_nothin
     assert counters.failures > 0
 
 
-async def test_a_batch_handler_that_was_cancelled_by_its_own_doing_does_not_end_the_run(
+async def test_a_cancelled_error_from_a_batch_handler_does_not_end_the_run(
     stage: Stage,
 ) -> None:
     async def handle(records: Sequence[Record]) -> None:

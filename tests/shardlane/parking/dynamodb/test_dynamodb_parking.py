@@ -240,7 +240,7 @@ class Failing:
         EndpointConnectionError(endpoint_url="https://dynamodb"),  # refused, or no such name
     ],
 )
-def test_what_may_pass_is_unavailable(error: Exception) -> None:
+def test_a_transient_error_raises_store_unavailable(error: Exception) -> None:
     store = DynamoDBParkingStore("t", client=Failing(error))
     for call in (
         lambda: store.keys(CONSUMER),
@@ -263,7 +263,7 @@ def test_what_may_pass_is_unavailable(error: Exception) -> None:
         NoCredentialsError(),
     ],
 )
-def test_what_is_set_up_wrongly_says_so(error: Exception) -> None:
+def test_a_configuration_error_raises_a_permanent_parking_error(error: Exception) -> None:
     store = DynamoDBParkingStore("t", client=Failing(error))
     for call in (
         lambda: store.keys(CONSUMER),
@@ -276,7 +276,7 @@ def test_what_is_set_up_wrongly_says_so(error: Exception) -> None:
         assert not isinstance(caught.value, StoreUnavailable)
 
 
-def test_a_conflict_says_nothing_about_the_conditions() -> None:
+def test_a_transaction_conflict_takes_precedence_over_a_failed_condition() -> None:
     # The other write of the transaction found its condition false, against a state that a third
     # transaction was about to change.
     error = cancelled("ConditionalCheckFailed", "TransactionConflict")
@@ -284,7 +284,7 @@ def test_a_conflict_says_nothing_about_the_conditions() -> None:
         DynamoDBParkingStore("t", client=Failing(error)).park_first(parked_key(), parked(0))
 
 
-def test_a_transaction_that_is_refused_for_another_reason_says_so() -> None:
+def test_another_cancellation_reason_raises_a_parking_error() -> None:
     error = cancelled("ItemCollectionSizeLimitExceeded", "None")
     with pytest.raises(ParkingError, match="rejected"):
         DynamoDBParkingStore("t", client=Failing(error)).park_first(parked_key(), parked(0))

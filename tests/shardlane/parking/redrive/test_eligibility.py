@@ -68,7 +68,9 @@ CASES = {
 
 
 @pytest.mark.parametrize(("key", "scope", "evidence", "expected"), CASES.values(), ids=CASES)
-def test_attempt_for_a_key(key, scope, evidence, expected):
+def test_the_kind_of_attempt_depends_on_the_key_the_scope_and_the_evidence(
+    key, scope, evidence, expected
+):
     assert attempt_for(key, NOW, scope, evidence) is expected
 
 
@@ -86,7 +88,7 @@ DRAINS = {
 
 
 @pytest.mark.parametrize(("key", "if_due", "otherwise"), DRAINS.values(), ids=DRAINS)
-def test_whether_a_batch_redrives_a_key(key, if_due, otherwise):
+def test_a_batch_redrives_only_eligible_keys(key, if_due, otherwise):
     assert may_drain(key, NOW, if_due=True) is if_due
     assert may_drain(key, NOW, if_due=False) is otherwise
 
@@ -115,5 +117,5 @@ WARNINGS = {
 
 
 @pytest.mark.parametrize(("key", "expected"), WARNINGS.values(), ids=WARNINGS)
-def test_whether_a_key_keeps_batches_from_redriving_due_keys(key, expected):
+def test_only_keys_that_may_cause_a_delay_keep_batches_from_redriving_due_keys(key, expected):
     assert warns_of_delay(key, NOW, 30_000) is expected

@@ -98,7 +98,7 @@ def test_a_fixed_class_is_noticed_beside_a_larger_one_that_still_fails():
     assert parked_names(billing) == set(names(300))
 
 
-def test_hopeless_keys_among_fixed_ones_get_one_attempt_a_minute():
+def test_keys_that_still_fail_among_fixed_ones_get_one_attempt_a_minute():
     store = failed_together(names(200) + names(3, "hopeless"))
     billing = Billing(store, raising(RuntimeError(), "hopeless"))
     calls = counting(billing)

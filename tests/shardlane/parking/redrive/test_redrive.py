@@ -121,7 +121,7 @@ def test_more_records_than_are_read_at_once_are_redriven_in_order() -> None:
     assert store.keys(CONSUMER) == []
 
 
-def test_it_stops_at_the_first_record_that_fails_after_one_attempt() -> None:
+def test_a_redrive_stops_at_the_first_failing_record_after_one_attempt() -> None:
     store, calls = lot_with(0, 1, 2), list[str]()
 
     def handler(record: Record) -> None:
@@ -151,7 +151,7 @@ def test_a_record_comes_back_as_it_was_delivered() -> None:
     assert (record.partition_key, record.data, record.sub_sequence_number) == ("alice", data, 3)
 
 
-def test_records_without_a_partition_key_wait_for_nobody() -> None:
+def test_a_parked_record_without_a_partition_key_blocks_no_other_record() -> None:
     """As on-demand streams deliver them: no order, no key in common."""
     entries = [entry(position) for position in range(3)]
     for each in entries:
@@ -169,7 +169,7 @@ def test_records_without_a_partition_key_wait_for_nobody() -> None:
     assert store.keys(CONSUMER) == []
 
 
-def test_its_own_policy_may_drop_a_record() -> None:
+def test_the_failure_policy_may_drop_a_record_during_a_redrive() -> None:
     lot = ParkingLot(consumer=CONSUMER, store=lot_with(0, 1))
     policies = {RuntimeError: FailurePolicy.drop(), Exception: FailurePolicy.park(lot)}
     billing = Billing(lot.open(), broken, on_failure=policies)
@@ -200,7 +200,7 @@ def test_an_async_handler_is_awaited() -> None:
     assert seen == [sequence(0), sequence(1)]
 
 
-def test_a_key_whose_payload_is_gone_has_failed_and_holds_up_no_other(
+def test_a_missing_payload_fails_only_its_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     store = lot_with(0, keys=("alice", "bob"))
@@ -236,7 +236,7 @@ def test_a_record_parked_behind_at_the_last_moment_is_redriven_too(moment: str) 
 
 
 @pytest.mark.parametrize("call", ["parked", "remove", "lift"])
-def test_who_lost_the_hold_stops(call: str) -> None:
+def test_a_redrive_that_lost_its_hold_leaves_the_key_to_the_new_holder(call: str) -> None:
     """It ran out, and another redrive took the key."""
     store = lot_with(0, 1)
     later_ms = 10**13
@@ -298,7 +298,9 @@ def test_an_old_redrive_does_not_lift_a_key_that_was_parked_anew() -> None:
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("late", ["", "late_"])
-def test_a_call_that_is_lost_is_repeated_whether_it_happened_or_not(call: str, late: str) -> None:
+def test_a_store_call_is_retried_whether_its_request_or_its_response_was_lost(
+    call: str, late: str
+) -> None:
     outage = Outage(**{f"{late}{call}": 2})
     outage.memory.park_first(parked_key(), parked(0))
     fails = call in ("note_failure", "release")
@@ -307,7 +309,7 @@ def test_a_call_that_is_lost_is_repeated_whether_it_happened_or_not(call: str, l
     assert all(left.holder is None for left in outage.memory.keys(CONSUMER))
 
 
-def test_a_store_that_stays_away_ends_the_run_and_its_hold_runs_out() -> None:
+def test_a_lasting_store_outage_ends_the_run_and_its_hold_expires() -> None:
     outage = Outage(remove=10**6, release=10**6)
     outage.memory.park_first(parked_key(), parked(0))
     billing = Billing(outage.store)
@@ -357,7 +359,7 @@ def test_a_lone_key_is_probed_every_minute_of_its_first_day_only():
     assert tried_at(billing, 20) == [1]
 
 
-def test_a_key_that_got_on_starts_anew_with_its_tries() -> None:
+def test_progress_resets_the_redrive_count_of_a_key() -> None:
     billing = Billing(lot_with(0, 1), broken)
     billing.minutes(16)
     billing.handler = lambda record: broken(record) if record.sequence_number == sequence(1) else 0
@@ -366,7 +368,7 @@ def test_a_key_that_got_on_starts_anew_with_its_tries() -> None:
     assert left.tries.times == 1
 
 
-def test_the_event_may_bring_the_time() -> None:
+def test_the_time_in_a_redrive_event_determines_which_keys_are_due() -> None:
     """A simulation's clock is not the machine's."""
     billing = Billing(lot_with(0), broken)
     for time_ms, is_tried in ((5_000, True), (5_001, False), (70_000, True), (70_001, False)):
@@ -374,7 +376,7 @@ def test_the_event_may_bring_the_time() -> None:
 
 
 @without_probes
-def test_a_record_that_kills_its_process_does_so_at_growing_intervals_too() -> None:
+def test_a_record_that_kills_its_process_is_retried_at_growing_intervals() -> None:
     def die(record: Record) -> None:
         raise KeyboardInterrupt
 
@@ -418,7 +420,7 @@ def test_after_a_success_keys_with_the_same_error_are_tried_early() -> None:
 
 
 @without_probes
-def test_others_success_does_not_have_poison_tried_every_minute() -> None:
+def test_successes_of_other_keys_do_not_retry_a_poison_key_every_minute() -> None:
     billing = Billing(lot_with(0), failing("alice"))
     tries = 0
     for number in range(600):
@@ -427,14 +429,16 @@ def test_others_success_does_not_have_poison_tried_every_minute() -> None:
     assert tries < 600 / 4 + 5
 
 
-def test_only_the_keys_that_are_named() -> None:
+def test_a_redrive_of_named_keys_handles_only_those_keys() -> None:
     billing = Billing(lot_with(0, keys=("alice", "bob")))
     found = billing.redrive([key_hash("bob"), key_hash("carol")], consumer=CONSUMER)
     assert billing.ends(found) == {"bob": "lifted", "carol": "not parked"}
     assert billing.handled == [("bob", 0)]
 
 
-def test_the_first_record_can_be_skipped_for_good(caplog: pytest.LogCaptureFixture) -> None:
+def test_skip_first_discards_the_first_record_and_logs_the_reason(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     billing = Billing(lot_with(0, 1))
     found = billing.redrive([ALICE], skip_first="test data, ticket 4711")[ALICE]
     assert (found["end"], found["handled"], found["skipped"]) == ("lifted", 1, 1)
@@ -463,7 +467,7 @@ def test_code_that_does_not_know_the_marker_finds_one_valid_record() -> None:
     assert seen == [{}]
 
 
-def test_a_mappings_response_has_no_word_about_redrives() -> None:
+def test_the_response_to_a_mapping_has_no_redrive_fields() -> None:
     response = Billing(MemoryParkingStore()).invoke({"Records": [entry(0, "bob")]})
     assert response == {"batchItemFailures": []}
 
@@ -476,7 +480,9 @@ def test_a_mappings_response_has_no_word_about_redrives() -> None:
         {"keys": "due", "holder": "me"},
     ],
 )
-def test_what_is_damaged_or_meant_for_another_function_is_refused(asked: dict[str, Any]) -> None:
+def test_an_invalid_redrive_request_or_one_for_another_consumer_is_refused(
+    asked: dict[str, Any],
+) -> None:
     event = redrive_event()
     event["Records"][0]["shardlane"]["redrive"] = asked
     billing = Billing(lot_with(0))
@@ -500,13 +506,13 @@ def test_a_lot_is_read_until_it_is_empty_whatever_the_policy_is_now(
     assert billing.handled == [("bob", 2), ("alice", 0), ("alice", 1)]
 
 
-def test_a_function_without_a_lot_refuses() -> None:
+def test_a_function_without_a_lot_refuses_a_redrive() -> None:
     billing = Billing(lot_with(0), on_failure=FailurePolicy.stop())
     with pytest.raises(RedriveRefused, match="this function has none"):
         billing.redrive()
 
 
-def test_metrics_tell_of_keys_that_need_a_person(capsys: pytest.CaptureFixture[str]) -> None:
+def test_metrics_count_parked_resting_and_lifted_keys(capsys: pytest.CaptureFixture[str]) -> None:
     billing = Billing(lot_with(0, keys=("alice", "bob")), failing("alice"))
     billing.minutes(1)
     billing.minutes(25 * 60)
@@ -519,7 +525,7 @@ def test_metrics_tell_of_keys_that_need_a_person(capsys: pytest.CaptureFixture[s
 
 
 @without_tables()  # other tests of this process have lots, too
-def test_who_plays_the_schedule_can_ask_whether_anything_is_parked() -> None:
+def test_parked_lots_lists_a_lot_only_while_it_has_parked_keys() -> None:
     store = lot_with(0)
     billing = Billing(store)
     assert any(lot.open() is store for lot in parked_lots())
@@ -527,7 +533,7 @@ def test_who_plays_the_schedule_can_ask_whether_anything_is_parked() -> None:
     assert not any(lot.open() is store for lot in parked_lots())
 
 
-def test_it_is_not_asked_again_and_again_when_the_store_is_away() -> None:
+def test_a_redrive_returns_an_error_before_its_timeout_if_the_store_is_unavailable() -> None:
     outage = Outage(keys=10**6)
     billing = Billing(outage.store)
     begun_s = billing.clock.now_s

@@ -82,7 +82,7 @@ FAILURES = {
 
 
 @pytest.mark.parametrize(("turn", "facts", "expected"), FAILURES.values(), ids=FAILURES)
-def test_schedule_after_a_failure(turn, facts, expected):
+def test_a_failure_reschedules_the_key_according_to_the_rule_table(turn, facts, expected):
     assert after_failure(turn, NOW, **facts) == expected
 
 
@@ -100,7 +100,7 @@ PAUSES = {
 
 
 @pytest.mark.parametrize(("turn", "keep_schedule", "expected"), PAUSES.values(), ids=PAUSES)
-def test_schedule_after_a_pause(turn, keep_schedule, expected):
+def test_a_pause_reschedules_the_key_according_to_the_rule_table(turn, keep_schedule, expected):
     assert after_pause(turn, NOW, keep_schedule=keep_schedule) == expected
 
 
@@ -113,5 +113,5 @@ TIMEOUTS = {
 
 
 @pytest.mark.parametrize(("turn", "expected"), TIMEOUTS.values(), ids=TIMEOUTS)
-def test_schedule_after_a_timeout(turn, expected):
+def test_a_timeout_reschedules_the_key_according_to_the_rule_table(turn, expected):
     assert after_timeout(turn, NOW) == expected.tries
