@@ -17,7 +17,7 @@ from shardlane.consumer.channel.lanes import Lanes
 from shardlane.consumer.channel.prefetch import PrefetchBudget
 from shardlane.consumer.channel.progress import Delivery, ShardProgress
 from shardlane.consumer.handlers import pools as worker_pools
-from shardlane.consumer.handlers.failures import Failures
+from shardlane.consumer.handlers.failures import WorkerFailures
 from shardlane.consumer.leases import HORIZON
 from shardlane.consumer.shards.polling import PollingReader
 from shardlane.consumer.shards.shard_consumer import ShardConsumer
@@ -45,7 +45,7 @@ STEPS: tuple[tuple[Any, str], ...] = (
     (Lanes, "start_next"),
     (HeldRecord, "__init__"),
     (worker_pools, "attempt_async"),
-    (Failures, "finish"),
+    (WorkerFailures, "finish"),
     (Channel, "set_aside"),
     (ShardProgress, "settle"),
     (ShardProgress, "wake"),
