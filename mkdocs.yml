@@ -34,7 +34,7 @@ nav:
       - Deploy this repository's app: getting-started/deploy.md
   - Concepts:
       - What happens to a failing record: concepts/parking.md
-      - Failure policies: concepts/failure-policies.md
+      - Production checklist: getting-started/checklist.md
       - Delivery guarantees: concepts/delivery-guarantees.md
       - Choosing a consumer: concepts/choosing-a-consumer.md
       - Glossary: concepts/glossary.md
