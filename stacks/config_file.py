@@ -16,7 +16,7 @@ ASSET_METADATA = {"aws:cdk:enable-asset-metadata": True}
 
 
 def default_context() -> dict[str, Any]:
-    """Returns the context that applies without the CDK CLI, whose values take precedence."""
+    """Returns the default context. Values from the CDK CLI take precedence over it."""
     return file_context() | ASSET_METADATA
 
 
@@ -40,7 +40,7 @@ def read_context(path: Path) -> dict[str, Any]:
         raise ConfigFileError(f"{path}:{line}: the file must be UTF-8 or UTF-16 text") from None
     except RecursionError:
         raise too_deep from None
-    except ValueError as error:  # an integer with thousands of digits
+    except ValueError as error:  # An integer has more digits than Python accepts.
         raise ConfigFileError(f"{path}: invalid JSON: {error}") from None
     if _is_deeper(config, MAX_DEPTH):
         raise too_deep

@@ -11,16 +11,17 @@ from stacks.errors import NodeError
 
 REQUIRED_NODE = 22
 OLDEST_NODE = 20
-"""It has reached its end of life but still works, so it is not rejected."""
-# jsii's own switch (@jsii/check-node): a list of the major versions whose end of life it is not to
-# warn of. Its banner of 11 lines, once a process, would hide what matters.
+"""This version has reached its end of life, but it still works and is accepted."""
+# jsii (@jsii/check-node) omits its end-of-life warning for the major versions in this variable. The
+# warning takes 11 lines in every process and would hide more important output.
 SILENCE = "JSII_SILENCE_WARNING_END_OF_LIFE_NODE_VERSION"
 
 
 def prepare_node() -> None:
-    """To be called before ``aws_cdk`` is imported for the first time: the CDK runs in Node.js.
+    """Checks Node.js and silences jsii's warning. Call this before importing ``aws_cdk``.
 
-    Raises ``NodeError``. ``JSII_NODE`` may name the program, as for jsii itself."""
+    As in jsii, ``JSII_NODE`` can name the executable. Raises ``NodeError``.
+    """
     program = os.environ.get("JSII_NODE", "node")
     if shutil.which(program) is None:
         raise NodeError(
@@ -34,7 +35,7 @@ def prepare_node() -> None:
 
 
 def check_version(program: str, version: str) -> None:
-    """``version`` as ``node --version`` prints it, ``v20.20.2``. Raises ``NodeError``."""
+    """Raises ``NodeError`` unless ``version``, such as ``v20.20.2``, is supported."""
     match = re.match(r"v(\d+)\.", version)
     if match is None or int(match[1]) < OLDEST_NODE:
         raise NodeError(

@@ -1,6 +1,8 @@
-"""Installs the pinned dependencies and the two packages of this repository into the running
-environment, and the foreign clients that the contract suite runs beside it: with uv (seconds) where
-it can be had, else with pip (two minutes)."""
+"""Installs the pinned dependencies and this repository's two packages into the running environment.
+
+It also installs the third-party Kinesis clients that the contract tests use. It uses uv, which
+takes seconds, and falls back to pip, which takes about two minutes.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("-e", ".", "-e", "lab")
 CLIENTS = ROOT / ".venv" / "clients"
-"""A virtual environment of their own: they need another botocore than this project's."""
+"""The clients have their own virtual environment, because they need another botocore version."""
 
 Install = Callable[[Path, Iterable[str]], bool]
-"""Installs requirements into the environment of an interpreter; False if that failed."""
+"""Installs requirements into an interpreter's environment, and returns whether it succeeded."""
 
 
 def run(*command: str | Path, folder: Path = ROOT) -> bool:
@@ -25,7 +27,8 @@ def run(*command: str | Path, folder: Path = ROOT) -> bool:
 
 
 def with_uv(python: Path, what: Iterable[str]) -> bool:
-    # As pip does: a company's own certificate authority is in the system's certificates only.
+    # Trust the system's certificates, as pip does. A company's private certificate authority is
+    # listed only there.
     uv = (sys.executable, "-m", "uv", "pip", "install", "--quiet", "--system-certs")
     return run(*uv, "--python", python, *what)
 
@@ -53,7 +56,8 @@ def install_javascript() -> bool:
 def main() -> int:
     venv.create(CLIENTS, symlinks=True)
     with ThreadPoolExecutor() as beside:
-        javascript = beside.submit(install_javascript)  # takes as long as all the rest
+        # npm runs concurrently, because it takes as long as all the Python packages.
+        javascript = beside.submit(install_javascript)
         has_uv = with_pip(Path(sys.executable), ("uv",))
         installed = has_uv and install_python(with_uv)
         if not installed:

@@ -1,4 +1,4 @@
-"""A parking lot in memory on which tests interrupt commands and let time pass."""
+"""Provides an in-memory parking lot on which tests interrupt commands and advance the clock."""
 
 import json
 import threading
@@ -21,7 +21,7 @@ WORKER = ("--table", TABLE, "--consumer", CONSUMER)
 
 
 class Killed(BaseException):
-    """Raised by every step from one point on, so that the command cannot clean up."""
+    """Simulates a killed command. Every later step also raises it, which prevents any cleanup."""
 
 
 class Incident(Function):

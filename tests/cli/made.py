@@ -1,4 +1,4 @@
-"""Facts about mappings, made by hand."""
+"""Builds facts about event source mappings for the CLI's tests."""
 
 from __future__ import annotations
 
@@ -70,6 +70,6 @@ def counted(**by_name: Series) -> Counted:
 
 
 def series(*values: float, last_ms: int = NOW_MS - MINUTE_MS) -> Series:
-    """A value a minute, the last of the period that begins at ``last_ms``."""
+    """Return one point per minute. The last point's period begins at ``last_ms``."""
     first_ms = last_ms - (len(values) - 1) * MINUTE_MS
     return tuple(Point(first_ms + index * MINUTE_MS, each) for index, each in enumerate(values))

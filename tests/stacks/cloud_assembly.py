@@ -1,4 +1,4 @@
-"""A synthesized application as the tests look at it: plain JSON, references followed."""
+"""Reads a synthesized app as plain JSON, and follows the references between its resources."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from stacks.synth import synthesize
 
 
 def synthesized_once(temporary: pytest.TempPathFactory, **context: Any) -> Path:
-    """The application with ``context``, without its dependencies layer. The first process of a run
-    that wants it synthesizes it, the others wait and read the same files."""
+    """Synthesize the app with ``context`` and without its dependencies layer, once per test run.
+
+    The first process that needs it synthesizes it. The others wait and then read the same files.
+    """
     folder = temporary.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         folder = folder.parent
@@ -36,7 +38,7 @@ def synthesized_once(temporary: pytest.TempPathFactory, **context: Any) -> Path:
 
 
 def recorded(data: Iterable[Datum], start_ms: float, minutes: int) -> Recorded:
-    """As the alarms and widgets of a template look at them."""
+    """Aggregate the data by minute, for evaluating the alarms and widgets of a template."""
     return Recorded(rows=per_minute(data, start_ms), start_ms=start_ms, minutes=minutes)
 
 
@@ -73,7 +75,7 @@ class CloudAssembly:
 
     @cached_property
     def templates(self) -> dict[str, dict[str, Any]]:
-        """By stack name."""
+        """The templates by stack name."""
         return {
             path.name.removesuffix(".template.json"): json.loads(path.read_text("utf-8"))
             for path in sorted(self.folder.glob("*.template.json"))
@@ -121,10 +123,10 @@ class CloudAssembly:
         return found[0]
 
     def follow(self, value: Any) -> tuple[Resource, str]:
-        """The resource and the attribute that a reference means."""
+        """Return the resource and the attribute to which a reference points."""
         if "Ref" in value:
             return self._resource(value["Ref"]), "Ref"
-        if "Fn::Join" in value:  # an ARN with something after it: what it is of
+        if "Fn::Join" in value:  # The value is a resource's ARN followed by a suffix.
             parts = value["Fn::Join"][1]
             resource, attribute = self.follow(next(part for part in parts if type(part) is dict))
             return resource, attribute + "".join(part for part in parts if type(part) is str)
@@ -132,12 +134,12 @@ class CloudAssembly:
         return self._resource(logical_id), attribute
 
     def resolved(self, value: Any) -> Any:
-        """With the names that the lab gives the resources."""
+        """Resolve the value's references with the names that the lab gives the resources."""
         stacks = read_stacks(self.folder)
         return Resolver(stacks).resolve(stacks[0], value)
 
     def statements(self, role: Resource) -> list[dict[str, Any]]:
-        """All that the role may do, wherever it is written."""
+        """Return the statements of the role's inline and attached policies."""
         assert "ManagedPolicyArns" not in role.properties
         documents = [each["PolicyDocument"] for each in role.properties.get("Policies", [])]
         documents += [
@@ -148,7 +150,7 @@ class CloudAssembly:
         return [statement for document in documents for statement in document["Statement"]]
 
     def asset_hashes(self) -> dict[str, str]:
-        """Construct → what its code is stored under in the assets' bucket: the hash of it."""
+        """Map each construct to the S3 key of its code asset, which contains the code's hash."""
         return {
             each.logical_id[:-8]: each.properties[code]["S3Key"]
             for code in ("Code", "Content")

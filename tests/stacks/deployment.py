@@ -1,5 +1,7 @@
-"""What CloudFormation does to a stack that is there when it gets another template. The properties
-that it can only set at creation are listed in each resource type's own schema."""
+"""Predicts how CloudFormation updates an existing stack to a new template.
+
+The create-only properties come from the schema of each resource type.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +20,16 @@ KEPT = {
     "AWS::S3::Bucket",
     "AWS::SQS::Queue",
 }
-"""Types whose resources hold data or a place in a stream, or are called by name."""
+"""The types whose resources contain data, keep a position in a stream, or are used by name."""
 UNIQUE = {
     "AWS::Kinesis::StreamConsumer": ("StreamARN", "ConsumerName"),
     "AWS::Lambda::EventSourceMapping": ("FunctionName", "EventSourceArn"),
 }
-"""What there can be only one of, where the schema's identifier does not say it."""
+"""Combinations of properties that must be unique, although the schema does not say so."""
 
 
 def lost(before: CloudAssembly, after: CloudAssembly) -> list[str]:
-    """Types of the resources that are deleted or replaced, of those that are to be kept."""
+    """Return the types of the ``KEPT`` resources that the update deletes or replaces."""
     return sorted(each.type for each in replaced(before, after) if each.type in KEPT)
 
 
@@ -38,8 +40,11 @@ def replaced(before: CloudAssembly, after: CloudAssembly) -> list[Resource]:
 
 
 def conflicts(before: CloudAssembly, after: CloudAssembly) -> list[str]:
-    """What the deployment would fail with. New resources are made before old ones are deleted, so
-    they must not have a name, or a function and a source, in common."""
+    """Return the conflicts that would make the update fail.
+
+    New resources are created before old ones are deleted, so they must not share a name with them,
+    or both a function and an event source.
+    """
     gone = _gone(before, after)
     there = {each.logical_id for each in before.resources}
     taken = {identity: each for each in before.resources if (identity := _identity(each, set()))}
@@ -70,7 +75,10 @@ def _gone(before: CloudAssembly, after: CloudAssembly) -> set[str]:
 
 
 def _is_replaced(before: Resource, after: Resource, gone: set[str]) -> bool:
-    """Also if a property that cannot be changed refers to a resource that is replaced."""
+    """Return whether the type or a create-only property changes.
+
+    A property also changes if it refers to a resource that is replaced.
+    """
     names = _pointed(before.type, "createOnlyProperties")
     values = [before.properties.get(name) for name in names]
     return (
@@ -93,8 +101,8 @@ def _identity(resource: Resource, replaced: set[str]) -> str | None:
 
 @cache
 def _pointed(resource_type: str, kind: str) -> tuple[str, ...]:
-    """Top-level properties, e.g. ``StreamARN`` of a stream consumer."""
-    # Not above: it takes seconds, in every process that collects these tests.
+    """Return the top-level properties that the resource type's schema lists under ``kind``."""
+    # This import takes seconds, so at module level it would slow down test collection.
     from cfnlint.schema.manager import PROVIDER_SCHEMA_MANAGER
 
     if resource_type.startswith(("Custom::", "AWS::CDK::")):

@@ -100,7 +100,9 @@ def _targets(backend: DynamoDBBackend, actions: list[dict[str, Any]]) -> list[tu
 def _transaction(backend: DynamoDBBackend, transact_items: list[dict[str, Any]]) -> None:
     targets = _targets(backend, transact_items)
     if any(table.stream_shard is not None for table, _ in targets):
-        moto_transaction(backend, transact_items)  # Only a full copy can undo stream records.
+        # A view shares the table's stream, so a failed transaction would leave stream records
+        # behind. moto's backup of the whole table rolls them back.
+        moto_transaction(backend, transact_items)
         return
     draft = copy.copy(backend)
     draft.tables = {name: _View(table) for name, table in backend.tables.items()}  # type: ignore[abstract]

@@ -60,7 +60,7 @@ def blocks(heading, language):
 
 
 def cdk_names():
-    """What the page's Python blocks assume to be imported."""
+    """Return the names that the page's Python blocks use without importing them."""
     prepare_node()
     import aws_cdk
     import shardlane_cdk
@@ -107,14 +107,14 @@ DASHBOARD = 'ConsumerDashboard(stack, "Dashboard", consumer=consumer)'
 
 
 class Operator:
-    """Each key receives a new record before every deployment and every command."""
+    """Runs the page's steps. Each key receives a new record before every deployment and command."""
 
     def __init__(self, stack, run, folder, capsys):
         self.stack, self.run, self._folder, self._capsys = stack, run, folder, capsys
         self.sent = {}
         """The key of each record that must reach the sink, in the order of the stream."""
         self.values = {}
-        """What the page's placeholders stand for."""
+        """The values of the page's placeholders."""
         self._sink, self._fixed = folder / "sink", folder / "fixed"
         self._sink.touch()
         self._has_traffic = False
@@ -186,8 +186,8 @@ class Operator:
             command = [sys.executable, "-m", "awscli", *arguments]
             return subprocess.check_output(command, text=True, timeout=HANG_S)
         if arguments[0] == "stuck":
-            # Its status depends on how the test falls on the minutes of the metrics, so only the
-            # sink shows whether the mapping advances.
+            # The exit status depends on how the test aligns with the one-minute metric periods, so
+            # only the sink shows whether the mapping advances.
             self.run(self.stack.publish())
             return self._shardlane(*arguments, statuses=(0, 1))
         is_confirmed = arguments[0] in ("redrive", "skip") and "--dry-run" not in arguments

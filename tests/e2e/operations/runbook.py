@@ -91,7 +91,10 @@ def up(monkeypatch, *options):
 
 
 def order(key, n):
-    """``cents`` numbers a key's orders. The second fails, and so does the third after a rename."""
+    """Return a key's ``n``-th order, whose ``cents`` is ``n``.
+
+    The second order fails unless the key is healthy. The third also fails for a ``renamed`` key.
+    """
     cause, _, name = key.partition("-")
     if cause == "renamed" and n in (1, 2):
         return {"amount": n, "currency": "EUR"}
@@ -132,7 +135,7 @@ def runbook_commands(lot):
 
 
 def rehearse(services, capsys, *, parked_keys, lot="--function billing"):
-    """Returns a line with the duration of each command."""
+    """Follows the runbook, checks the outcome, and returns a line with each command's duration."""
     (kinesis, store), per_cause, limit_s = services, parked_keys // 3, 120 + parked_keys
     names = [str(n).translate(str.maketrans("0123456789", "ghijklmnop")) for n in range(per_cause)]
     keys = [f"{cause}-{name}" for name in names for cause in (*CAUSES, "healthy")]

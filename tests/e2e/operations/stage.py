@@ -1,4 +1,4 @@
-"""A local stack with handlers of one's own, and the command line at its side."""
+"""Runs a local stack with test handlers, and runs ``shardlane`` commands against it."""
 
 from __future__ import annotations
 
@@ -66,8 +66,10 @@ def plain(event, context):
 
 
 def template(folder: Path) -> Path:
-    """``park``, ``stop`` and ``plain``: three functions on one stream, with the processor and
-    without. Returns the file that mends all of them when it is there."""
+    """Write a stack with the functions ``park``, ``stop`` and ``plain`` on one stream.
+
+    Only ``plain`` does not use the processor. Bad records succeed once the returned file exists.
+    """
     mended = folder / "mended"
     app = SynthesizedApp(folder)
     lot = {"PARKING_TABLE": ref("Table"), "PARKING_CONSUMER": CONSUMER}
@@ -122,7 +124,7 @@ def template(folder: Path) -> Path:
 
 
 class Stage:
-    """The running stack. ``shardlane`` is the command line in this process."""
+    """The running stack. The ``shardlane`` methods run the CLI in this process."""
 
     def __init__(
         self,
@@ -135,7 +137,7 @@ class Stage:
         self._loop = loop
         self.mended = mended
         self.lines = lines
-        """Function name and line, as they were logged."""
+        """The log output, as (function name, line) pairs."""
         self.variables = stack.variables()
         self.kinesis = local_client("kinesis", stack.kinesis_endpoint, "us-east-1")
 
@@ -143,7 +145,7 @@ class Stage:
         return self._stack.aws_client(service)
 
     def put(self, key: str, shard: int = 0, **fields: Any) -> str:
-        """Into the first or the second shard; returns the sequence number."""
+        """Put a record into shard 0 or 1, and return its sequence number."""
         answer = self.kinesis.put_record(
             StreamName=STREAM,
             Data=json.dumps(fields).encode(),
@@ -153,24 +155,27 @@ class Stage:
         return str(answer["SequenceNumber"])
 
     def publish(self) -> None:
-        """Logs and metrics are in CloudWatch after this."""
+        """Publish the pending logs and metrics to the local CloudWatch."""
         asyncio.run_coroutine_threadsafe(self._stack.publish(), self._loop).result(60)
 
     def shardlane(self, *arguments: str, status: int = 0) -> str:
-        """What the command prints, to whichever stream."""
+        """Run a command, check its exit status, and return its standard output and error."""
         found, written, errors = self._ran(arguments)
         assert found == status, written + errors
         return written + errors
 
     def shardlane_json(self, *arguments: str, errors: bool = True) -> Any:
-        """What it prints as JSON; ``errors=False``: beside what it says to standard error."""
+        """Run a command with ``--json`` and parse its output.
+
+        Standard error must be empty, unless ``errors`` is False.
+        """
         status, written, said = self._ran((*arguments, "--json"))
         assert status == 0, written + said
         assert not (errors and said), said
         return json.loads(written)
 
     def shardlane_either(self, *arguments: str) -> str:
-        """For a command whose status is its finding."""
+        """Run a command that reports its finding with exit status 0 or 1, and return its output."""
         status, written, said = self._ran(arguments)
         assert status in (0, 1), written + said
         return written
@@ -184,7 +189,7 @@ class Stage:
 
 
 def eventually(look: Callable[[], Any], within_s: float = 60.0) -> Any:
-    """What ``look`` finds, as soon as it finds something."""
+    """Call ``look`` until it returns a true value, and return that value."""
     deadline = time.monotonic() + within_s
     while not (found := look()):
         assert time.monotonic() < deadline, f"nothing within {within_s} s"
@@ -193,7 +198,7 @@ def eventually(look: Callable[[], Any], within_s: float = 60.0) -> Any:
 
 
 class RecordedStack(LocalStack):
-    """Only the functions reach the services through the recorder."""
+    """A stack that records the AWS requests of its functions, but not those of commands."""
 
     def __init__(self, template, recorder, **options):
         super().__init__(template, **options)
@@ -208,7 +213,7 @@ class RecordedStack(LocalStack):
 
 @contextmanager
 def running(folder: Path, recorder: Recorder) -> Iterator[Stage]:
-    """The stack runs in a thread with a loop of its own: commands block."""
+    """Run the stack on an event loop in another thread, because commands block."""
     mended = template(folder)
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)

@@ -94,7 +94,7 @@ class UpdatedStack(LocalStack):
         return {each.logical_id for each in removed}
 
     async def _stop_mappings(self):
-        """As in Lambda, running invocations finish first."""
+        """Stop the mappings after the running invocations have finished, as Lambda does."""
         while any(each._busy for each in self.functions.values()):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         for mapping_id in list(self._mappings):

@@ -62,7 +62,7 @@ class Incident:
     """Delivers each stream's batch as a mapping does, before and after the fault is fixed."""
 
     def __init__(self, case, aws, root, *, timeout_s, port=0, warms_up=False):
-        """``warms_up`` keeps a busy machine's slow initialization out of the function's timeout."""
+        """With ``warms_up``, empty events keep a slow initialization out of the timeout."""
         self.case, self.timeout_s, self.port, self.warms_up = case, timeout_s, port, warms_up
         self.name = f"shop_{uuid.uuid4().hex[:12]}"
         self.folder = root / self.name
@@ -235,7 +235,7 @@ def check(case, incidents):
 
 
 def check_progress(case, incidents):
-    """Assert the cost of the incident, which needs a machine that keeps up."""
+    """Assert the limits on timeouts and blocking, which an overloaded machine can exceed."""
     ours = incidents[case]
     if case.fault != "hang":
         assert ours.timeouts == 0, f"{ours.timeouts} timeouts"

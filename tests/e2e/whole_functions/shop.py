@@ -29,7 +29,7 @@ else:
 
 @cache
 def connection(table):
-    """Connections stay open between invocations."""
+    """Return the table's connection, which stays open between invocations."""
     return Connection(settings.driver, settings.folder, settings.port, table)
 
 
@@ -71,7 +71,8 @@ def process(event, context, work):
 
     def handle(record):
         try:
-            handle_async(record).send(None)  # It only suspends in an async handler.
+            # The coroutine never suspends unless the handler is async.
+            handle_async(record).send(None)
         except StopIteration as done:
             return done.value
 

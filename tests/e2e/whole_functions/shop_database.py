@@ -33,7 +33,10 @@ class Connection:
         self.execute("insert into {t} values (?, ?, ?, ?, ?)", *values)
 
     def slow_echo(self, value, seconds):
-        """After an interrupted query, a connection can return that query's result instead."""
+        """Return ``value`` after a delay.
+
+        After an interrupted query, a connection can return that query's result instead.
+        """
         if self.is_sqlite:
             time.sleep(seconds)
             return value

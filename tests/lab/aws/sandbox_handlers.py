@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class SandboxedHandler:
-    """Each use has a function of its own, stopped at the end; ``lines`` is what it logged."""
+    """Creates a new function for each use and then stops it. ``lines`` collects the log output."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder / "code"
@@ -31,7 +31,7 @@ class SandboxedHandler:
         (self.folder / name).write_text(source, encoding="utf-8")
 
     def use(self, work: Callable[[LocalFunction], Awaitable[T]]) -> T:
-        """What ``work`` makes of the function."""
+        """Call ``work`` with a new function, and return its result."""
 
         async def main() -> T:
             options = {"name": "orders", "handler": "app.handler"} | self.options
@@ -51,7 +51,7 @@ class SandboxedHandler:
         return asyncio.run(main())
 
     async def wait_for(self, line: str) -> None:
-        """Until the handler has written ``line``."""
+        """Wait until the handler has logged ``line``."""
         while line not in self.lines:
             self._news.clear()
             await self._news.wait()
@@ -61,7 +61,7 @@ class SandboxedHandler:
         self._news.set()
 
     def invoke(self, *events: dict[str, Any]) -> list[InvokeResult]:
-        """The results of one event after the other."""
+        """Invoke the function with each event in turn, and return the results."""
 
         async def work(function: LocalFunction) -> list[InvokeResult]:
             return [await function.invoke(event) for event in events]
@@ -69,7 +69,7 @@ class SandboxedHandler:
         return self.use(work)
 
     def invoke_here(self, *events: dict[str, Any]) -> list[InvokeResult]:
-        """The same in this process, as trials do it."""
+        """Invoke the handler like ``invoke``, but in this process, as a trial does."""
         options = {"name": "orders"} | self.options
         function = InProcessFunction(
             handler=runpy.run_path(str(self.folder / "app.py"))["handler"],

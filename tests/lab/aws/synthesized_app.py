@@ -1,4 +1,4 @@
-"""Cloud assemblies on disk, as the CDK writes them, from plain dictionaries."""
+"""Writes cloud assemblies in the CDK's format from plain dictionaries."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class SynthesizedApp:
         outputs: Json | None = None,
         **sections: Any,
     ) -> SynthesizedApp:
-        """Each asset is a folder with an empty ``app.py``, at the key ``NAME.zip``.
+        """Add a stack. Each asset is a folder with an empty ``app.py``, at the key ``NAME.zip``.
 
-        ``nested`` has the templates that ``nested_stack`` can name.
+        ``nested`` contains the templates that ``nested_stack`` can refer to.
         """
         template = {"Resources": resources, "Outputs": outputs or {}} | sections
         self._write(f"{name}.template.json", template)

@@ -1,4 +1,4 @@
-"""Runs ``shardlane-lab`` as a person does: a process of its own."""
+"""Runs ``shardlane-lab`` in a separate process, as a user does."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def descendants(pid: int) -> set[int]:
 
 
 def running(pids: set[int]) -> set[int]:
-    """Those that still run; a zombie, which only waits to be collected, does not."""
+    """Return the IDs of the processes that are still running, excluding zombies."""
     alive = set()
     for pid in pids:
         with suppress(psutil.NoSuchProcess):

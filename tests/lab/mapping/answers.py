@@ -1,4 +1,4 @@
-"""Handlers that the mapping's rules are tried with."""
+"""Provides handlers for the tests of the event source mapping."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def succeed(_event: Event, _context: Any) -> None:
 
 
 def poison(*bad: str) -> Handler:
-    """Raises if one of the records is ``bad``."""
+    """Return a handler that raises an error if a record's data is in ``bad``."""
 
     def handler(event: Event, _context: Any) -> None:
         for text in texts(event):
@@ -35,7 +35,7 @@ def poison(*bad: str) -> Handler:
 
 
 def report(*bad: str) -> Handler:
-    """Reports the first ``bad`` record, as a handler with partial responses does."""
+    """Return a handler that reports the first ``bad`` record in a partial batch response."""
 
     def handler(event: Event, _context: Any) -> Event:
         for text, number in zip(texts(event), numbers(event), strict=True):
@@ -47,12 +47,15 @@ def report(*bad: str) -> Handler:
 
 
 def answer(value: Any) -> Handler:
-    """Always ``value``."""
+    """Return a handler that always returns ``value``."""
     return lambda _event, _context: value
 
 
 def first_time(value: Any, later: Any = None) -> Handler:
-    """``value`` to the first event, ``later`` to all others. An exception is raised."""
+    """Return a handler that returns ``value`` first and ``later`` afterwards.
+
+    If either is an exception, the handler raises it instead.
+    """
     answers = [value]
 
     def handler(_event: Event, _context: Any) -> Any:

@@ -1,6 +1,6 @@
 """Runs tests with one line of one module changed, each time in a fresh process.
 
-The processes are forked from one that has the heavy modules loaded and none of the mapping's.
+The processes are forked from a server that has imported the slow modules but not the mapping.
 """
 
 from __future__ import annotations
@@ -67,14 +67,14 @@ class _Mutator(importlib.abc.MetaPathFinder):
 
 
 def run_tests(change: Change | None, arguments: Sequence[str]) -> tuple[int, str]:
-    """pytest's exit status and what it printed, with ``change`` made."""
+    """Run pytest with ``change`` applied, and return its exit status and output."""
     import pytest
 
     loaded = sorted(name for name in sys.modules if name.startswith(f"{PACKAGE}."))
     assert not loaded, f"loaded before they could be changed: {loaded}"
     if change is not None:
         sys.meta_path.insert(0, _Mutator(change))
-    # Other packages' plugins would cost seconds in every process; the conftest has the fixture.
+    # Loading plugins would take seconds in every process. conftest.py provides the fixture.
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed), contextlib.redirect_stderr(printed):
@@ -83,7 +83,7 @@ def run_tests(change: Change | None, arguments: Sequence[str]) -> tuple[int, str
 
 
 def fresh_processes() -> ProcessPoolExecutor:
-    """One process a task, one at a time."""
+    """Return an executor that runs one task at a time, each in a new process."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(PRELOADED))
     return ProcessPoolExecutor(max_workers=1, mp_context=context, max_tasks_per_child=1)

@@ -1,4 +1,4 @@
-"""botocore's own standard retries around a call that is throttled or not, without its sleep."""
+"""Runs botocore's standard retry logic for throttled calls, without sleeping."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ THROTTLE = {"Error": {"Code": "ProvisionedThroughputExceededException"}}
 
 
 class BotocoreRetries:
-    """As ``RetryingClient``, made of the installed botocore's classes; pauses in seconds."""
+    """The equivalent of ``RetryingClient``, built from botocore's classes.
+
+    Delays are in seconds.
+    """
 
     def __init__(self, max_attempts: int, uniform: Callable[[], float]) -> None:
         adapter = standard.RetryEventAdapter()
@@ -33,7 +36,7 @@ class BotocoreRetries:
         self._attempt, self._request = 1, {}
 
     def refused(self) -> float | None:
-        """None if the throttle surfaces."""
+        """Return the delay before the next attempt, or None if the caller receives the error."""
         context = standard.RetryContext(
             attempt_number=self._attempt,
             parsed_response=THROTTLE,

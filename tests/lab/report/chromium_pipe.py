@@ -1,7 +1,7 @@
-"""A headless Chromium, driven over its debugging pipe: no port, no driver, no network.
+"""Controls a headless Chromium through its debugging pipe, without a port or a driver.
 
-The DevTools protocol over ``--remote-debugging-pipe``: JSON messages that end with a zero byte,
-read by the browser from descriptor 3 and written to descriptor 4.
+With ``--remote-debugging-pipe``, the browser reads DevTools messages from descriptor 3 and writes
+them to descriptor 4. Each message is JSON followed by a zero byte.
 """
 
 from __future__ import annotations
@@ -45,19 +45,21 @@ os.dup2(ends[0], 3)
 os.dup2(ends[1], 4)
 os.execv(sys.argv[3], sys.argv[3:])
 """
-"""Gives the two pipes the numbers that the browser expects; above 9 first, so that neither
-overwrites the other."""
+"""Moves the two pipes to the descriptors that the browser expects.
+
+It first copies them to descriptors above 9, so that neither overwrites the other.
+"""
 
 Scheme = Literal["light", "dark"]
 
 
 def find_chromium() -> str | None:
-    """The first browser of the family on the PATH."""
+    """Return the path of the first Chromium or Chrome executable on the PATH, or None."""
     return next((path for name in _NAMES if (path := shutil.which(name))), None)
 
 
 class Page:
-    """One tab. Everything that the console or the log says is kept in ``complaints``."""
+    """A browser tab. ``complaints`` contains its console messages, exceptions and log entries."""
 
     def __init__(self, to_browser: int, from_browser: int) -> None:
         self._write, self._read = to_browser, from_browser
@@ -72,7 +74,7 @@ class Page:
             self.call(f"{domain}.enable")
 
     def open(self, path: Path, *, width: int, scheme: Scheme = "light") -> None:
-        """Loads a file at a window of ``width`` px and waits until it is there."""
+        """Load a file in a window that is ``width`` pixels wide, and wait for the load event."""
         self.events.clear()
         self.call(
             "Emulation.setDeviceMetricsOverride",
@@ -97,7 +99,7 @@ class Page:
             self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key)
 
     def screenshot(self, path: Path) -> None:
-        """The whole page, not only the window."""
+        """Save an image of the whole page, including the parts outside the window."""
         answer = self.call("Page.captureScreenshot", captureBeyondViewport=True)
         path.write_bytes(base64.b64decode(answer["data"]))
 
@@ -108,7 +110,7 @@ class Page:
 
     @property
     def requests(self) -> list[str]:
-        """What the page asked for, itself included."""
+        """The URLs that the page requested, including its own."""
         return [
             event["params"]["request"]["url"]
             for event in self.events
@@ -150,7 +152,7 @@ class Page:
 
 @contextmanager
 def chromium_page(binary: str, profile: Path) -> Iterator[Page]:
-    """A browser of its own with an empty profile; ended, with its children, on exit."""
+    """Yield a tab of a new browser that uses ``profile``, and end the browser on exit."""
     browser_reads, to_browser = os.pipe()
     from_browser, browser_writes = os.pipe()
     arguments = [binary, *_FLAGS, f"--user-data-dir={profile}"]
@@ -172,7 +174,7 @@ def chromium_page(binary: str, profile: Path) -> Iterator[Page]:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """A browser whose pipe is gone ends by itself."""
+    """Wait for the browser, which exits when its pipe closes. Kill it if it does not."""
     try:
         process.wait(timeout=SETTLE_S)
     except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""A poison comparison whose figures can be worked out in the head."""
+"""Builds a poison record comparison with figures that are easy to verify manually."""
 
 from __future__ import annotations
 

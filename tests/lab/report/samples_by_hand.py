@@ -1,4 +1,4 @@
-"""Samples and runs whose figures can be worked out in the head."""
+"""Builds samples and runs with figures that are easy to verify manually."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ FAN_OUT = ConsumerRecord(
 
 
 def sample(seq: int, latency_ms: float = 100.0, **changes: Any) -> Sample:
-    """Sent at one-second steps, 50 ms on its way, received ``latency_ms`` after it arrived."""
+    """Return a sample that is sent at second ``seq`` and arrives in the stream 50 ms later.
+
+    The consumer receives it ``latency_ms`` after its arrival.
+    """
     sent_ms = START_MS + seq * 1000
     values: dict[str, Any] = {
         "label": POLLER.label,

@@ -1,4 +1,4 @@
-"""Run folders out of a seed: shaped like the published rounds, made without running anything."""
+"""Generates runs that resemble the published rounds from a seed, without running an experiment."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ def seeded_run(
     library: bool = False,
     **changes: Any,
 ) -> Run:
-    """A whole run; ``library``: with a consumer of the library, which says how it does.
-    ``changes`` replace fields of its record."""
+    """Return a complete run. ``changes`` replace fields of its ``RunRecord``.
+
+    ``library`` adds a shardlane consumer and its gauges.
+    """
     rng = random.Random(seed)
     consumers = (*_consumers(pollers), *((LIBRARY,) if library else ()))
     records = list(_records(rng, seconds))
@@ -105,7 +107,7 @@ def _records(rng: random.Random, seconds: float) -> Iterator[_Sent]:
 def _received(
     rng: random.Random, consumer: ConsumerRecord, records: Sequence[_Sent], pollers: int
 ) -> list[Sample]:
-    """Records that are received together form a batch."""
+    """Return the consumer's samples. Records that are received together form a batch."""
     arrived = sorted(records, key=lambda each: (each.arrival_ms, each.seq))
     timed = [
         (each.arrival_ms + _latency_ms(rng, consumer.kind, each, pollers), each) for each in arrived
@@ -150,7 +152,7 @@ def _sample(label: str, record: _Sent, recv_ms: float, batch: int) -> Sample:
 
 
 def _gauges(rng: random.Random, seconds: float) -> Iterator[Gauge]:
-    """A handler that is slow for a while in the middle: the channel fills and empties."""
+    """Yield the gauges of a handler that slows down mid-run, so the channel fills and empties."""
     for second in range(int(seconds)):
         slow = seconds * 0.3 < second < seconds * 0.6
         depth = min(64, rng.randrange(4) + (60 if slow else 0))

@@ -18,7 +18,7 @@ from shardlane_lab.verify.plan import (
 )
 
 SENT = 3 * KEYS
-"""The number of records, and therefore the number of the one that is sent during the pause."""
+"""The number of records before the pause, which is also the index of the one sent during it."""
 BAD, HANG, CRASH, OUTAGE, DISCARDED = 0, 9, 21, 30, 35
 SLOW = range(18)
 

@@ -22,7 +22,7 @@ SHORT = Plan(
     poll_s=2,
     is_short=True,
 )
-"""The timeouts leave a busy machine time for the note and for the initialization that follows."""
+"""These timeouts give a busy machine enough time to write the note and then initialize again."""
 
 
 def synthesized(folder, plan=SHORT):
@@ -30,7 +30,7 @@ def synthesized(folder, plan=SHORT):
 
 
 def run(assembly, plan=SHORT, template=None):
-    """The schedules run twelve times as often as they would on AWS."""
+    """Run the scenario, with schedules that fire twelve times as often as they would on AWS."""
     template = template or read_assembly(assembly)
     schedules = tuple(replace(each, every_s=each.every_s / 12) for each in template.schedules)
     evidence = Evidence(on_aws=False, plan=plan)

@@ -1,4 +1,4 @@
-"""Values for the consumer's unit tests."""
+"""Builds records, shards and channels for the consumer's unit tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def reading(shard_id: str = "shardId-000000000000") -> ShardProgress:
 
 
 class Clock:
-    """A channel's time, set by the test."""
+    """A clock for a channel, which the test sets."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -36,7 +36,7 @@ class Clock:
 
 
 class Timed(Channel):
-    """A channel whose clock a test sets with each ``take_at``, and that resumes what is due."""
+    """A channel whose ``take_at`` sets the clock and resumes the retries that are due."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Timed(Channel):
         return self.take()
 
     def started(self, now_s: float = 0.0) -> Delivery:
-        """What starts now; there has to be something."""
+        """Take the next delivery, and fail if none can start."""
         delivery = self.take_at(now_s)
         assert delivery is not None
         return delivery
@@ -86,7 +86,7 @@ class Timed(Channel):
         return list(self._until_none(now_s))
 
     def worked_off(self, now_s: float = 0.0) -> list[int]:
-        """Takes and settles until nothing may start; returns the sequence numbers."""
+        """Take and settle deliveries until none can start, and return their sequence numbers."""
         seen = []
         for delivery in self._until_none(now_s):
             seen.append(number(delivery))

@@ -1,5 +1,8 @@
-"""A small world around one shard: its mapping, invocations that die and turn into zombies,
-redrives, and a clock that jumps. What happened is checked against the delivery contract."""
+"""Simulates one shard with interleaved invocations and redrives, and checks the delivery contract.
+
+Invocations can crash, or continue as zombies after the mapping has abandoned them. The clock can
+jump past the expiry of holds.
+"""
 
 from __future__ import annotations
 
@@ -29,37 +32,37 @@ from tests.support.ledger import Ledger
 CONSUMER = "billing"
 TIMEOUT_MS = 1_000
 HOLD_MS = 61_000
-"""A redrive holds a key for its consumer's time-out and a minute."""
+"""A redrive holds a key for the function's timeout plus a minute."""
 
 
 @dataclass(frozen=True)
 class Weather:
-    """Chances at every turn; all zero is calm."""
+    """A fault profile, which gives the probability of each fault at each opportunity."""
 
     death: float = 0.0
-    """An invocation or a redrive dies where it stands."""
+    """An invocation or a redrive crashes."""
     abandonment: float = 0.0
-    """The mapping gives an invocation up, which lives on as a zombie."""
+    """The mapping abandons an invocation, which continues to run as a zombie."""
     throttle: float = 0.0
-    """A store call fails, before or after it happened."""
+    """A store call fails, either before or after it takes effect."""
     jump: float = 0.0
-    """The clock moves past every hold."""
+    """The clock jumps past the expiry of every hold."""
     redriver_death: float = 0.0
-    """A redrive dies where it stands."""
+    """A redrive crashes."""
     rest: float = 0.0
-    """The clock moves past every hold, while nobody redrives."""
+    """The clock jumps past the expiry of every hold while no redrive is running."""
     torn_page: float = 0.0
     """A read of parked records misses one that was written during the read."""
     failed_write: float = 0.0
-    """With ``entrypoint``: the function's write after the batch fails."""
+    """The function's write after the batch fails. This applies only with ``entrypoint``."""
     killer: float = 0.0
     """A failing record kills its process instead of raising."""
     replacement: float = 0.0
     """An operator replaces a key's first record instead of redriving it."""
     idle_turns: int = 1
-    """How long a redriver waits between runs."""
+    """The number of turns that a redriver waits between runs. This is not a probability."""
     redrives: int = 2
-    """How many redrivers there are; a number, not a chance."""
+    """The number of concurrent redrivers. This is not a probability."""
 
 
 CALM = Weather()
@@ -74,14 +77,19 @@ STORM = Weather(
     replacement=0.05,
 )
 CROWD = Weather(throttle=0.01, torn_page=0.5, failed_write=0.1, redrives=5)
-"""Many redrivers, but no hold that runs out and no zombie: no two handlers of a key overlap."""
+"""Many redrivers compete.
+
+No hold expires and there are no zombies, so a key's calls never overlap.
+"""
 SPARSE = Weather(
     death=0.002, throttle=0.01, torn_page=0.5, failed_write=0.1, idle_turns=80, redrives=1
 )
 """Redrives are rare, so that batches drain their own keys."""
 FIRE = Weather(throttle=0.01, redriver_death=0.02, rest=0.02, redrives=10)
-"""Redrives die one after the other, while records of their key keep arriving; nothing else is
-wrong, so that what is handled twice is their doing."""
+"""Redrives crash repeatedly while their keys receive records.
+
+Invocations do not crash, so every duplicate must come from an interrupted redrive.
+"""
 
 
 class WriteFailed(Exception):
@@ -90,7 +98,10 @@ class WriteFailed(Exception):
 
 @dataclass
 class World:
-    """One history. ``run`` plays it in a storm, then in a calm until all is done."""
+    """One history.
+
+    ``run`` starts with faults, and then continues without them until all is done.
+    """
 
     random: Random
     store: Any
@@ -105,7 +116,10 @@ class World:
     entrypoint: bool = False
     """Whether the function is decorated, and writes its effects after the batch."""
     other_keys: int = 0
-    """Parked keys that are never due. Many of them force lookups, hints and the sweep."""
+    """The number of extra parked keys that are never due.
+
+    A large number forces the use of lookups, hints and the sweep.
+    """
     release: str | None = None
     """An earlier release that serves half of the invocations."""
     now_ms: float = 1_790_000_000_000.0
@@ -113,9 +127,9 @@ class World:
     """How often each store call and each notable step happened."""
     checkpoint: int = 0
     events: list[tuple[str, int]] = field(default_factory=list)
-    """("start", "effect" or "end", position) in the order in which they happened."""
+    """The start (or "collect"), effect and end of each call, as (kind, position) in time order."""
     cut_short: Counter[int] = field(default_factory=Counter)
-    """By position: redrives that died between the effect and the deletion of the record."""
+    """For each position, the redrives that ended after the effect without deleting the record."""
 
     def __post_init__(self) -> None:
         self.turns = Turns(self.random)
@@ -124,7 +138,7 @@ class World:
         self.failures = Counter({position: self.random.choice((1, 1, 3)) for position in poison})
         self._weather = self.weather
         self._redriving: dict[str, set[int]] = {}
-        """The actors that are in a redrive, with the records whose effects they have made."""
+        """Maps each actor that is in a redrive to the records that it has committed."""
         self._replaced: set[int] = set()
         """Replacements that no handler has seen yet."""
         self._replacements: set[str] = set()
@@ -136,7 +150,7 @@ class World:
         lot = ParkingLot(consumer=CONSUMER, store=self.seen_by_actors)
         self._policy = FailurePolicy.park(lot, attempts=1, backoff=Backoff(0, 1, 0))
 
-    # The clock that everybody in this world has.
+    # The clock that all actors share
 
     def monotonic_s(self) -> float:
         return self.now_ms / 1000
@@ -180,7 +194,10 @@ class World:
                 actor.kill()
 
     def _danger(self, name: str) -> int:
-        """Redrivers die in a redrive, and most where it matters most."""
+        """Return the weight of the actor's crash probability.
+
+        It is highest between a record's effect and its deletion, and zero outside a redrive.
+        """
         if name not in self._redriving:
             return 0
         return 40 if any(map(self._is_parked, self._redriving[name])) else 1
@@ -231,7 +248,7 @@ class World:
                 self.checkpoint = upto
 
     def _wait_for(self, invocation: Actor) -> bool:
-        """Whether the invocation ended before the mapping lost its patience."""
+        """Return whether the invocation ended before the mapping abandoned it."""
         while invocation.alive:
             if self.random.random() < self._weather.abandonment:
                 return False
@@ -258,7 +275,7 @@ class World:
             processor = released_processor(self.release, store, **settings)
         else:
             processor = KeyedBatchProcessor(on_failure=self._policy, **settings)
-        processor.metrics = None  # they go to standard output
+        processor.metrics = None  # Metrics would be printed to standard output.
         if self.entrypoint:
             return processor.entrypoint(partial(self._collecting, processor))(event, context)
         return process_partial_response(event, self._handle, processor, context)
@@ -337,8 +354,7 @@ class World:
 
     @contextmanager
     def _noting_its_death(self) -> Iterator[None]:
-        """Around one redrive: what had its effect and is still in the lot when it ends in the
-        middle will be handled once more."""
+        """Count the records that a redrive commits but leaves in the lot. They will run again."""
         self._redriving[self._actor] = set()
         try:
             yield
@@ -361,13 +377,13 @@ class World:
             assert turns < 20_000, "a key is never redriven to its end"
 
     def _redrive(self, hash_: str | None) -> None:
-        """Without a hash this is the schedule's run."""
+        """Redrive one key, or run a scheduled redrive if ``hash_`` is None."""
         self._processed(redrive_event(hash_ and [hash_]), Context(TIMEOUT_MS))
 
     # The contract
 
     def broken_promises(self) -> Iterator[str]:
-        """What the history broke, if anything."""
+        """Yield a description of each violation of the delivery contract."""
         ledger = Ledger(self.key_of)
         for kind, position in self.events:
             if kind == "start":
@@ -394,7 +410,7 @@ class World:
             yield from self._not_exactly_as_often(handled)
 
     def _not_exactly_as_often(self, handled: Counter[int]) -> Iterator[str]:
-        """Only a redrive that died behind a record's effect makes it run again, and each does."""
+        """Check that each record ran once, plus once per redrive that failed to delete it."""
         for position in range(self.records):
             if handled[position] != 1 + self.cut_short[position]:
                 yield (
@@ -427,7 +443,7 @@ def varied(seed: int, store: Any, weather: Weather) -> World:
 
 @contextmanager
 def played(world: World) -> Iterator[list[str]]:
-    """Plays a history and gives what it broke; no thread is left behind."""
+    """Run a history, end all of its threads, and yield its violations."""
     try:
         world.run()
         broken = list(world.broken_promises())

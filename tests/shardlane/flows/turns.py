@@ -1,5 +1,7 @@
-"""Actors that take turns: every interleaving is chosen by one seeded random, and comes again with
-its seed. An actor is a thread that runs only while it has the turn."""
+"""Interleaves threads reproducibly.
+
+An actor is a thread that runs only during its turn. A seeded generator chooses the next actor.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 
 PATIENCE_S = 60.0
-"""For a turn to end; only a test that hangs waits for it."""
+"""The timeout for one turn. Only a test that hangs reaches it."""
 
 
 def _held_lock() -> threading.Lock:
@@ -19,11 +21,11 @@ def _held_lock() -> threading.Lock:
 
 
 class Killed(BaseException):
-    """Raised in an actor that is to die where it stands: no ``except Exception`` survives it."""
+    """Ends an actor that has been killed. ``except Exception`` does not catch it."""
 
 
 class Actor:
-    """One thread of the play. ``alive`` until its function has ended."""
+    """A thread that takes turns. ``alive`` is true until its function has ended."""
 
     def __init__(self, turns: Turns, name: str, act: Callable[[], None]) -> None:
         self.name = name
@@ -37,7 +39,7 @@ class Actor:
         self._thread.start()
 
     def kill(self) -> None:
-        """It dies at its next turn."""
+        """Make the actor end at the start of its next turn."""
         self._killed = True
 
     def take_turn(self) -> None:
@@ -59,7 +61,7 @@ class Actor:
                 self._act()
         except Killed:
             pass
-        except BaseException as failure:  # raised again by the play
+        except BaseException as failure:  # ``Turns.step`` raises it again.
             self.failure = failure
         finally:
             self.alive = False
@@ -67,7 +69,7 @@ class Actor:
 
 
 class Turns:
-    """The play: who is alive, and whose turn is next."""
+    """Tracks the actors that are alive, and chooses which one runs next."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -81,12 +83,12 @@ class Turns:
         return actor
 
     def pause(self) -> None:
-        """Called by the actor that has the turn, wherever others may come in between."""
+        """End the calling actor's turn, so that other actors can run."""
         actor: Actor = self.here.actor
         actor.end_turn()
 
     def step(self) -> bool:
-        """One turn of one actor; False when nobody is alive."""
+        """Run one turn of a random actor. Return False if no actor is alive."""
         self.actors = [actor for actor in self.actors if actor.alive]
         if not self.actors:
             return False
@@ -97,7 +99,7 @@ class Turns:
         return True
 
     def end(self) -> None:
-        """Kills everybody who is left, so that no thread outlives the play."""
+        """Kill the remaining actors, so that no thread outlives the test."""
         for actor in self.actors:
             actor.kill()
         while self.step():

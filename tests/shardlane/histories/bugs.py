@@ -1,4 +1,4 @@
-"""Bugs that a keyed batch processor may have, put into ours: the oracle has to find each."""
+"""Injects bugs into the keyed batch processor. The histories must detect each of them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Bug = Callable[[pytest.MonkeyPatch], None]
 
 
 def goes_on_with_the_key_after_a_failure(patch: pytest.MonkeyPatch) -> None:
-    """What other processors do: later records run before the failed one is delivered again."""
+    """As in other processors, a key's later records run before its failed record is retried."""
 
     def fail(self: Schedule, position: int) -> None:
         self.running -= 1
@@ -39,7 +39,7 @@ def goes_on_with_the_key_after_a_failure(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_key_may_run_twice_at_once(patch: pytest.MonkeyPatch) -> None:
-    """No claim on a key while one of its records is running."""
+    """A running record does not block the other records of its key."""
     take = Schedule.take
 
     def unclaimed(self: Schedule) -> int | None:
@@ -57,7 +57,7 @@ def a_key_may_run_twice_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_retry_lets_its_key_go(patch: pytest.MonkeyPatch) -> None:
-    """A record that waits for its next attempt does not hold its key."""
+    """A record that waits for its next attempt does not block the later records of its key."""
     retry_at = Schedule.retry_at
 
     def letting_go(self: Schedule, position: int, due_s: float) -> None:
@@ -77,7 +77,7 @@ def reports_the_highest_failure(patch: pytest.MonkeyPatch) -> None:
 
 
 def reports_every_failure(patch: pytest.MonkeyPatch) -> None:
-    """As Powertools does; the service takes the lowest, but a filter that relies on one is off."""
+    """The response lists more than one failure, as Powertools' response can."""
     response = KeyedBatchProcessor.response
 
     def everything(self: KeyedBatchProcessor) -> Any:
@@ -88,7 +88,7 @@ def reports_every_failure(patch: pytest.MonkeyPatch) -> None:
 
 
 def reports_failures_only(patch: pytest.MonkeyPatch) -> None:
-    """What was not started counts as handled."""
+    """Records that never started count as handled, unless another record failed."""
     outcome = Batch.outcome
 
     def forgetful(self: Batch) -> Any:
@@ -114,7 +114,7 @@ def does_not_read_the_quarantine(patch: pytest.MonkeyPatch) -> None:
 
 
 class _Deaf(set[str]):
-    """A set of keys that nobody can be added to."""
+    """A set of keys that ignores additions."""
 
     def add(self, key: str) -> None: ...
 
@@ -148,7 +148,7 @@ def parks_behind_only_the_first_and_settles_all(patch: pytest.MonkeyPatch) -> No
 
 
 def an_overrun_counts_as_handled(patch: pytest.MonkeyPatch) -> None:
-    """A handler that is still running at the margin is taken for done."""
+    """A call that is still running at the deadline margin counts as successful."""
 
     def settled(self: Dispatcher, *_: Any) -> None:
         for call in self.batch.abandoned_calls():
@@ -198,7 +198,7 @@ def the_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_redrive_does_not_wait_for_its_hold(patch: pytest.MonkeyPatch) -> None:
-    """… and lifts without asking whether something was parked meanwhile, and forgets it."""
+    """A redrive misses parked records, and then lifts the key and deletes them unhandled."""
 
     def lift(self: MemoryParkingStore, key: ParkedKey) -> bool:
         at = (key.consumer, key.key_hash)
@@ -228,7 +228,7 @@ def parks_behind_without_a_gate(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_failed_way_ends_as_handled(patch: pytest.MonkeyPatch) -> None:
-    """After the last attempt under a policy that parks, nothing is asked of the lot."""
+    """After its last attempt, a record counts as parked but is never written to the lot."""
     patch.setattr(Settlement, "_park", lambda self, record, verdict, *_: verdict)
 
 
@@ -271,4 +271,4 @@ SEARCHED_FROM: Mapping[Bug, int] = {
     the_breaker_never_opens: 132,
     what_cannot_be_parked_counts_as_parked: 128,
 }
-"""Seeds that found a bug before: the search begins there."""
+"""The search for each bug starts at a seed that has detected it before."""

@@ -59,7 +59,7 @@ def flapping(start_s=0):
 
 
 def throttled(per_s, burst, cost=lambda rows: 1, start_s=0):
-    """A token bucket, which counts requests unless ``cost`` is ``len``."""
+    """Return a token bucket sink, which counts requests unless ``cost`` is ``len``."""
     tokens, filled_s = burst, 0.0
 
     def rejects(now_s, rows):
@@ -128,7 +128,7 @@ def key_of(row):
 
 
 def play_lambda(run, environments=1, **settings):
-    """The mapping delivers a batch again after 0.5 to 16 seconds. There are no redrives."""
+    """Simulate a mapping that retries a batch after 0.5 to 16 seconds. There are no redrives."""
     clock, random = SteppedClock(0.0), Random(run.seed)
     settings |= {"bulk_size": BULK_SIZE, "clock": clock, "draw": random.random, "logger": SILENT}
     processors = [
@@ -199,7 +199,7 @@ def _kcl_record(row, aggregate_size):
 
 
 def play_worker(run):
-    """The worker also redrives its parked keys."""
+    """Run the traffic through the worker, which also redrives its parked keys."""
 
     async def scene(stage):
         now_s = asyncio.get_running_loop().time

@@ -1,5 +1,8 @@
-"""``python -m tests.shardlane.histories.compare``: the same histories through our processor and
-through Powertools' ``BatchProcessor``, as the table of docs/benchmarks/failure-handling.md."""
+"""Runs the same histories through ``KeyedBatchProcessor`` and Powertools' ``BatchProcessor``.
+
+``python -m tests.shardlane.histories.compare`` prints the table of
+docs/benchmarks/failure-handling.md.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ CONTESTANTS = (
 
 
 def row(contestant: Contestant, seeds: Iterable[int]) -> tuple[str, ...]:
-    """One line of the table: totals over the histories of ``seeds``."""
+    """Return one row of the table, with the totals over the histories of ``seeds``."""
     results = [contestant.play(drawn(seed)) for seed in seeds]
     waiting = sum(each.waiting for each in results)
     waited_s = sum(each.waited_s for each in results) / max(1, waiting)
@@ -55,13 +58,13 @@ def row(contestant: Contestant, seeds: Iterable[int]) -> tuple[str, ...]:
 
 
 def table(rows: Sequence[Sequence[str]]) -> str:
-    """As Markdown; ``rows`` without the headings."""
+    """Format ``rows`` as a Markdown table, and add the headings."""
     lines = [HEADINGS, ("---", *("---:" for _ in HEADINGS[1:])), *rows]
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
 def table_in(page: str) -> list[list[str]]:
-    """The table of a page, its headings first."""
+    """Return the cells of the page's table, starting with the headings."""
     found = _TABLE.search(page)
     if found is None:
         raise ValueError(f"{PAGE.name} has no place for the table")

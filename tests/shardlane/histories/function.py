@@ -1,5 +1,7 @@
-"""The consumer function of a history: our processor, or Powertools' own, with one handler that does
-what the history says."""
+"""The Lambda function of a history, which uses shardlane's processor or Powertools' processor.
+
+The history determines the outcome of each handler call.
+"""
 
 from __future__ import annotations
 
@@ -50,11 +52,11 @@ _ERRORS: Mapping[Call, type[Exception]] = {
 }
 _silent = logging.Logger("histories", logging.CRITICAL)
 SHORT_S, SLOW_SHARE = 0.01, 0.4
-"""What a call takes, in seconds and as a share of the function's time-out."""
+"""A normal call's duration in seconds, and a slow call's duration as a share of the timeout."""
 
 
 class World(Protocol):
-    """What a function is in."""
+    """The parts of the simulation that the function uses."""
 
     setting: Setting
     ledger: Ledger
@@ -70,18 +72,18 @@ class World(Protocol):
 
 
 class Function:
-    """What Lambda invokes; one sandbox at a time, a new one after a crash."""
+    """The function that the mapping invokes. It creates a sandbox whenever none is free."""
 
     def __init__(self, world: World, kind: Kind) -> None:
         self._world = world
         self._kind = kind
         self._threads = ThreadPoolExecutor(1)
         self._lock = Lock()
-        """Around the ledger, for handlers on threads."""
+        """Protects the ledger from handlers that run on threads."""
         self._warm: list[tuple[Sandbox, Any]] = []
-        """Each with its processor."""
+        """The sandboxes that have been created, each with its processor."""
         self._clock: Sandbox | None = None
-        """The one in which a handler is running."""
+        """The sandbox of the current invocation."""
         self._temporary_folder = MemoryNotes()
         self._is_reset = False
 
@@ -91,8 +93,7 @@ class Function:
         self._threads.shutdown()
 
     async def __call__(self, event: dict[str, Any], context: Any) -> Any:
-        """As a mapping invokes it. What it does happens at once; then the time passes that it
-        took."""
+        """Run a mapping's invocation immediately, and then wait for its simulated duration."""
         begun_s = self._world.now_s()
         try:
             return self.invoke(event, from_mapping=True)
@@ -101,7 +102,7 @@ class Function:
             await asyncio.sleep(max(0.0, self._clock.monotonic_s() - begun_s))
 
     def invoke(self, event: dict[str, Any], *, from_mapping: bool) -> Any:
-        """Raises ``SystemExit`` if the process ended."""
+        """Run one invocation. Raises ``SystemExit`` if the process ends."""
         ledger = self._world.ledger
         sandbox, processor = self._free()
         self._clock = sandbox
@@ -117,14 +118,14 @@ class Function:
             raise
         except (RedriveRefused, StoreUnavailable, BatchProcessingError):
             raise
-        except Exception as error:  # whatever else it is, it should not be
+        except Exception as error:  # Any other exception is a bug in the processor.
             ledger.breach(f"the invocation failed: {error!r}")
             raise
         ledger.answered(response, drops, self._world.parked_keys())
         return response
 
     def _free(self) -> tuple[Sandbox, Any]:
-        """A warm sandbox and its processor, or new ones."""
+        """Return a free sandbox and its processor, and create them if necessary."""
         for sandbox, processor in self._warm:
             if sandbox.free and not self._world.setting.moves:
                 return sandbox, processor
@@ -134,7 +135,7 @@ class Function:
         return self._warm[-1]
 
     def _respond(self, event: dict[str, Any], sandbox: Sandbox, processor: Any) -> tuple[Any, int]:
-        """The response, and how many records the processor counts as dropped."""
+        """Return the response and the number of records that the processor counted as dropped."""
         if self._kind == "powertools":
             return process_partial_response(event, self._handler(), processor), 0
         drops, setting = [], self._world.setting
@@ -167,7 +168,7 @@ class Function:
             return BatchProcessor(event_type=EventType.KinesisDataStreams)
         world = self._world
         setting = world.setting
-        # On real threads nothing moves the clock while all of them wait.
+        # Threads use no backoff, because the virtual clock does not advance while all of them wait.
         backoff = Backoff(0, 1, 0) if setting.handler == "threads" else Backoff(100, 2, 400)
         processor = sandbox.processor(
             notes=MemoryNotes() if setting.moves else self._temporary_folder,
@@ -177,7 +178,7 @@ class Function:
             logger=_silent,
             bulk_size=setting.bulk_size,
         )
-        processor.metrics = None  # they go to standard output
+        processor.metrics = None  # Metrics would be printed to standard output.
         if setting.moves:
             processor._runner.policies.lot = world.lot
         return processor
@@ -188,7 +189,8 @@ class Function:
         self._run(record.json()["n"])
 
     def _handle_powertools(self, record: KinesisStreamRecord) -> None:
-        # What a team would write: it knows of aggregates, and of no way to drop.
+        # Powertools neither unpacks aggregates nor knows ``Drop``, so the handler takes care of
+        # both.
         for data in payloads(record.raw_event):
             number = json.loads(data)["n"]
             try:
@@ -200,7 +202,8 @@ class Function:
         sandbox, call = self._running(), self._next_call(number)
         with self._noted(number, call):
             if call == "hang":
-                # The caller may leave while this thread goes on, and then decides about it.
+                # Report the hang first, because the processor may drop the record while this thread
+                # is still running.
                 self._world.ledger.hang(number)
             sandbox.sleep_s(self._before_s(call, number))
             self._affect(number, call)
@@ -293,7 +296,7 @@ class Function:
             failure = call
             raise
         except asyncio.CancelledError:
-            # It was cancelled at the margin, or its process has ended.
+            # The call was canceled at the deadline margin, or its process has ended.
             failure = "hang" if call == "hang" or not self._world.setting.in_lambda else None
             raise
         finally:

@@ -1,4 +1,4 @@
-"""What happens to one function and its mapping, as data: drawn from a seed, printed, shortened."""
+"""Generates histories from seeds. A history is a function's settings and a list of events."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ Call = Literal[
     "slow late",
     "hang",
 ]
-"""What one call of the handler comes to: an exception of that kind; the end of the process before
-or after the effect; seconds of work before or after it; work beyond any time-out."""
+"""The behavior of one handler call.
+
+The first six values raise an exception. ``exit`` ends the process and ``slow`` takes seconds,
+either before the record's effect or, with ``late``, after it. ``hang`` exceeds the timeout.
+"""
 ERRORS: tuple[Call, ...] = ("value", "key", "os", "runtime")
 
 Action = Literal["stop", "park", "drop"]
@@ -30,31 +33,33 @@ Action = Literal["stop", "park", "drop"]
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """One record, or several packed into one, with what the handler makes of each call for the
-    first of them; after that all goes well."""
+    """A record, or an aggregate if it has several keys.
+
+    ``calls`` lists the behavior of successive calls for the first record. Later calls succeed.
+    """
 
     at_s: float
     keys: tuple[str, ...]
     calls: tuple[Call, ...] = ()
     defect: tuple[int, Call] | None = None
-    """The index of a record that fails like this until the stream is settled."""
+    """The index of a record that fails until the mapping has caught up, and the way it fails."""
     share: float = 0.0
     """The share of the timeout that the calls for all of these records take together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """The ``number``-th call of the parking store, counted over the whole history."""
+    """A fault in the ``number``-th call of the parking store, counted over the whole history."""
 
     number: int
     kind: Literal["crash", "throttle"]
     late: bool
-    """After the call has happened, instead of before."""
+    """Whether the fault occurs after the call has taken effect instead of before."""
 
 
 @dataclass(frozen=True, slots=True)
 class Deed:
-    """Something that somebody does to the stream, the mapping or the parking lot."""
+    """An operator's action: a shard split, a restart of the mapping, or a redrive."""
 
     at_s: float
     kind: Literal["split", "restart", "redrive"]
@@ -62,7 +67,7 @@ class Deed:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Of the processor. ``by_kind`` has the exceptions whose policy is another than ``action``."""
+    """The processor's failure policy. ``by_kind`` overrides ``action`` for some exceptions."""
 
     action: Action = "stop"
     attempts: int = 1
@@ -73,13 +78,13 @@ class Policy:
         return dict(self.by_kind).get(kind, self.action)
 
     def does(self, action: Action) -> bool:
-        """Whether any failure ends so."""
+        """Return whether the policy applies ``action`` to any kind of failure."""
         return action in (self.action, *(each for _, each in self.by_kind))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """The stream, the mapping and the processor."""
+    """The configuration of the stream, the mapping and the processor."""
 
     shards: int = 1
     source: Literal["standard", "efo"] = "standard"
@@ -94,10 +99,10 @@ class Setting:
     timeout_s: float = 6.0
     policy: Policy = field(default_factory=Policy)
     handler: Literal["plain", "async", "threads"] = "plain"
-    """``threads``: a plain one on real threads, whose order is the machine's and not the seed's."""
+    """``threads`` runs a synchronous handler on real threads, whose order the seed cannot fix."""
     entrypoint: bool = False
     workers: int = 1
-    """Of async handlers and threads; a plain one runs on its own."""
+    """The concurrency of ``async`` and ``threads`` handlers. A ``plain`` handler ignores it."""
     in_lambda: bool = False
     init_share: float = 0.0
     """The share of the timeout that a new process needs before the function is called."""
@@ -129,12 +134,12 @@ class History:
 
 
 def drawn(seed: int) -> History:
-    """A history with a bit of everything."""
+    """Return a history that mixes handler failures, store faults and operator actions."""
     random = Random(f"{seed}/keyed batch")
     setting = _setting(random, seed)
     puts, deeds = _puts(random, setting), _deeds(random)
     if any(len(set(each.keys)) > 1 for each in puts):
-        # Keys that share aggregates are promised no order across a split.
+        # Order across a split is not guaranteed for keys that share an aggregate.
         deeds = [each for each in deeds if each.kind != "split"]
     timed: list[Put | Deed] = sorted([*puts, *deeds], key=lambda each: each.at_s)
     faults = _faults(random) if setting.policy.does("park") else []
@@ -142,14 +147,14 @@ def drawn(seed: int) -> History:
 
 
 def demanding(seed: int) -> History:
-    """A history with slow calls and lasting defects that meets the conditions for progress."""
+    """Return a history with slow calls and bad records in which the shard must still advance."""
     random = Random(f"{seed}/progress")
     action: Action = random.choice(["park", "drop"])
     bulk_size = random.choice([None, None, 64, 500])
     setting = Setting(
         batch_size=100,
         retries=10,
-        # Bisecting can leave a hanging record without another key, and it is then not dropped.
+        # Bisecting can isolate a hanging record from all other keys, which prevents dropping it.
         bisect=action == "park" and random.random() < 0.5,
         timeout_s=30.0,
         policy=Policy(action, attempts=random.choice([1, 3, 30])),
@@ -170,7 +175,9 @@ def demanding(seed: int) -> History:
         keys = tuple(random.choices(names, k=random.choice([1, 1, 1, 4, 60])))
         kind: Call = random.choice(["value", "value", "drop", "hang"])
         if kind == "hang" and len(keys) > 1 and setting.bulk_share > 0.2:
-            kind = "value"  # A documented limit: each step of that search costs a delivery.
+            # Finding a hanging record in a slow bulk call costs one delivery per step, which is a
+            # documented limit.
+            kind = "value"
         defect = (random.randrange(len(keys)), kind) if random.random() < 0.25 else None
         share = 0.0 if bulk_size else random.choice([0.0, 0.0, 0.2, 0.35, 0.48])
         puts.append(Put(0.0, keys, defect=defect, share=share))
@@ -207,7 +214,7 @@ def _setting(random: Random, seed: int) -> Setting:
             partial_split_is_free=Random(f"{seed}/split").random() < 0.5,
             age_takes_whole_batch=Random(f"{seed}/age").random() < 0.2,
         ),
-        # Five draws: each seed goes on meaning the history that it always meant.
+        # Four of the five draws are unused. They keep each seed's history unchanged.
         timeout_s=[random.choice([3.0, 6.0]) for _ in range(5)][-1],
         policy=_policy(random),
         handler=random.choice(["plain", "async"]),
@@ -242,7 +249,7 @@ def _puts(random: Random, setting: Setting) -> list[Put]:
         at_s += random.uniform(0.0, burst_s)
         keys: tuple[str, ...] = (random.choice(names),)
         if random.random() < packed:
-            # One key to an aggregate, unless all of its keys are read in one order anyway.
+            # An aggregate mixes keys only if the mapping delivers all keys in a single sequence.
             mixed = setting.factor == 1 and setting.shards == 1
             keys = tuple(random.choice(names) if mixed else keys[0] for _ in range(3))
         calls = _calls(random) if random.random() < failing else ()
@@ -275,6 +282,6 @@ def _faults(random: Random) -> list[Fault]:
     ]
     for _ in range(random.choice([0, 1, 2])):
         first, late = random.randrange(30), random.random() < 0.5
-        length = random.choice([1, 2, 40])  # forty outlast any invocation's patience
+        length = random.choice([1, 2, 40])  # Forty throttles exhaust an invocation's retries.
         faults += [Fault(first + each, "throttle", late) for each in range(length)]
     return faults

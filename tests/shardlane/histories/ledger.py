@@ -1,4 +1,4 @@
-"""What handlers did and what the mapping made of it, held against the delivery contract."""
+"""Checks handler calls, responses and the mapping's checkpoints against the delivery contract."""
 
 from __future__ import annotations
 
@@ -15,38 +15,38 @@ from tests.shardlane.histories.history import Call, Policy
 from tests.support import ledger
 
 Place = tuple[str, int]
-"""Outer sequence number, and place within an aggregate."""
+"""A record's sequence number and its index within an aggregate."""
 
 
 @dataclass
 class Entered:
-    """A record that was put."""
+    """A record that was written to the stream."""
 
     key: str
     at_s: float
     place: Place
     failing: bool
-    """Whether any record of the same put is to fail."""
+    """Whether the history scripts a fault for this record's put."""
 
 
 @dataclass
 class InvocationNote:
-    """What one invocation was given and did."""
+    """The input of one invocation, and the actions that it took."""
 
     outer: dict[str, list[int]]
-    """By sequence number, in the event's order: the records in it."""
+    """Maps each sequence number to the numbers of its user records, in the event's order."""
     from_mapping: bool
     started: set[int] = field(default_factory=set)
     parked_keys: set[str] = field(default_factory=set)
     by_hand: set[str] = field(default_factory=set)
-    """Keys that the handler parked itself."""
+    """The keys for which the handler raised ``Park``."""
 
 
 class Ledger(ledger.Ledger):
-    """Every record of a history by its number, in the order in which they were put."""
+    """Tracks the records of a history, which are numbered in the order in which they were put."""
 
     def __init__(self, policy: Policy, is_parked: Callable[[int], bool]) -> None:
-        """``is_parked``: whether a record is in the lot now."""
+        """``is_parked`` returns whether a record is currently in the lot."""
         super().__init__()
         self.records: list[Entered] = []
         self.inversions = 0
@@ -54,13 +54,13 @@ class Ledger(ledger.Ledger):
         self.dropped: set[int] = set()
         self.given_up: set[int] = set()
         self.counted_drops = 0
-        """As the processor counted them."""
+        """The number of drops that the processor reported."""
         self.slow: set[int] = set()
         self.trace: list[str] = []
         self._policy = policy
         self._failures: Counter[int] = Counter()
         self._droppable: set[int] = set()
-        """Failed for good under a policy that drops, or dropped by the handler."""
+        """Records that exhausted their attempts under a drop policy, or that raised ``Drop``."""
         self._is_parked = is_parked
         self._running: dict[str, int] = {}
         self._delivered: dict[str, set[int]] = {}
@@ -89,7 +89,7 @@ class Ledger(ledger.Ledger):
             outer[entry["kinesis"]["sequenceNumber"]] = numbers
             shard = entry["eventID"].partition(":")[0]
             self._delivered.setdefault(shard, set()).update(numbers)
-        self._running.clear()  # whatever ran before has ended with its process
+        self._running.clear()  # All calls of earlier invocations have ended.
         self._note = InvocationNote(outer, from_mapping, parked_keys=set(parked_keys))
         self.trace.append(f"invoked with {list(outer.values())}")
 
@@ -110,12 +110,12 @@ class Ledger(ledger.Ledger):
         self.trace.append(f"  effect {number}")
 
     def hang(self, number: int) -> None:
-        """Its handler will not return in time."""
+        """Note that the record's call will not return before the timeout."""
         if self._policy.of("hang") == "drop" and self._noted().from_mapping:
             self._droppable.add(number)
 
     def end(self, number: int, failure: Call | None = None) -> None:
-        """``failure`` None: the handler returned, or its process ended."""
+        """Note the end of a call. ``failure`` is None if it returned or its process ended."""
         self._running.pop(self.records[number].key, None)
         if failure is None:
             return
@@ -127,16 +127,19 @@ class Ledger(ledger.Ledger):
         if failure == "drop" or self._drops(number, failure):
             self._droppable.add(number)
             if self._is_parked(number) and failure != "hang":
-                self.dropped_by_hand(number)  # a redrive logs it, and takes it from the lot at once
+                self.dropped_by_hand(number)  # A redrive deletes a dropped record immediately.
 
     def dropped_by_hand(self, number: int) -> None:
-        """The handler itself went on without it."""
+        """Count a drop that does not appear in the outcome of a batch."""
         self.dropped.add(number)
         self.counted_drops += 1
 
     def answered(self, response: Any, drops: int, parked_keys: Iterable[str]) -> None:
-        """The invocation returned. ``drops``: how many records the processor counts as dropped;
-        ``parked_keys``: keys that are quarantined now."""
+        """Check the response of an invocation.
+
+        ``drops`` is the processor's count of dropped records, and ``parked_keys`` contains the keys
+        that are parked now.
+        """
         note = self._noted()
         self.counted_drops += drops
         self.trace.append(f"  answered {response}")
@@ -154,7 +157,7 @@ class Ledger(ledger.Ledger):
         self._check_breaker(note, set(parked_keys))
 
     def _pass(self, note: InvocationNote, numbers: Iterable[str]) -> None:
-        """The mapping will not deliver these outer records again."""
+        """Check that these records are settled, because the mapping will not deliver them again."""
         for outer in numbers:
             for number in note.outer[outer]:
                 if number in self._droppable and not self.is_settled(number):
@@ -169,7 +172,7 @@ class Ledger(ledger.Ledger):
             key = self.records[number].key
             if key in left and number in note.started:
                 self.breach(f"{number} of {key} ran although {left[key]} stays unfinished")
-            # One that was dropped may be delivered again with what stays, and handled then.
+            # A dropped record may be delivered again with the unfinished ones, and succeed then.
             if not self.is_settled(number) and number not in self._droppable:
                 left.setdefault(key, number)
 
@@ -194,7 +197,7 @@ class Ledger(ledger.Ledger):
                     self.breach(f"the checkpoint {checkpoint} has passed {number}")
 
     def check_end(self) -> None:
-        """Everything is over: nothing may be left anywhere."""
+        """Check that no record is lost or still parked, and that every drop was counted."""
         for number, record in enumerate(self.records):
             if self._is_parked(number):
                 self.breach(f"{number} of {record.key} stayed in the lot")
@@ -210,22 +213,23 @@ class Ledger(ledger.Ledger):
     def may_be_passed(self, number: int) -> bool:
         return number in self.given_up or number in self.dropped or number in self._droppable
 
-    # Inside
+    # Helpers
 
     def _noted(self) -> InvocationNote:
         assert self._note is not None
         return self._note
 
     def _drops(self, number: int, failure: Call) -> bool:
-        """Whether the policy drops the record now; a redrive tries once."""
+        """Return whether the policy drops the record now. A redrive makes only one attempt."""
         attempts = 1 if self._is_parked(number) else self._policy.attempts
-        attempts = 1 if number in self.slow else attempts  # Only those that fit are made.
+        # A slow record gets only the attempts that fit before the deadline.
+        attempts = 1 if number in self.slow else attempts
         final = failure == "hang" or self._failures[number] >= attempts
         return final and failure != "park" and self._policy.of(failure) == "drop"
 
 
 def payloads(entry: Mapping[str, Any]) -> list[bytes]:
-    """What is in an entry of an event: one payload, or those of an aggregate."""
+    """Return the payload of an event's record, or all payloads if the record is an aggregate."""
     data = base64.b64decode(entry["kinesis"]["data"])
     packed = unpack(data)
     return [data] if packed is None else [each.data for each in packed]

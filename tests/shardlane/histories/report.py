@@ -1,4 +1,4 @@
-"""What a breach looks like to whoever has to find its cause."""
+"""Formats breaches of the delivery contract for debugging."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from tests.support.shrink import shrunk
 
 
 def breach_of(history: History) -> str | None:
-    """The breaches, with the shortest history that still has one and what led to them; None if
-    the contract is kept."""
+    """Return a report on the history's breaches, or None if it has none.
+
+    The report contains a minimized history and its trace.
+    """
     if not play(history).breaches:
         return None
     shortest = shrunk(history, lambda each: bool(play(each).breaches))

@@ -1,5 +1,4 @@
-"""A consumer function in virtual time: the real processor with its real drivers, on an event loop
-or a clock of the invocation's own."""
+"""Runs the real processor in a simulated execution environment with its own virtual clock."""
 
 from __future__ import annotations
 
@@ -18,17 +17,17 @@ T = TypeVar("T")
 
 
 class Killed(KeyboardInterrupt):
-    """The process ends here, whatever a handler or its caller would do about it."""
+    """Simulates the end of the process. ``except Exception`` does not catch it."""
 
 
 class InnerLoop:
-    """Where async handlers run; its clock jumps. Stands in for a processor's kept loop."""
+    """Replaces the processor's event loop for async handlers with one that uses virtual time."""
 
     def __init__(self) -> None:
         self._loop = VirtualTimeLoop()
         self._loop.set_task_factory(self._create_task)
         self._tasks = []
-        """In order of creation. The order of ``asyncio.all_tasks`` differs between runs."""
+        """The tasks in order of creation. The order of ``asyncio.all_tasks`` varies by run."""
 
     def _create_task(self, loop, coroutine, **options):
         task = asyncio.Task(coroutine, loop=loop, **options)
@@ -48,7 +47,7 @@ class InnerLoop:
         return self._loop.call_at(at_s, callback)
 
     def close(self) -> None:
-        """Whatever still runs ends at its await, as if its process had."""
+        """Cancel the remaining tasks, as if their process had ended."""
         left = [task for task in self._tasks if not task.done()]
         for task in left:
             task.cancel()
@@ -62,7 +61,7 @@ def _kill() -> None:
 
 
 class Sandbox:
-    """One process of the function. ``clock`` is what its processor and its handlers have."""
+    """One process of the function. It is also the clock of its processor and its handlers."""
 
     def __init__(self, outer_s: Callable[[], float], timeout_s: float) -> None:
         self.loop = InnerLoop()
@@ -87,7 +86,7 @@ class Sandbox:
 
         return Sandboxed(clock=self, **settings)
 
-    # A clock
+    # The clock interface
 
     def monotonic_s(self) -> float:
         return self.loop.time()
@@ -107,10 +106,10 @@ class Sandbox:
 
     @property
     def spent_s(self) -> float:
-        """Of the invocation's time."""
+        """The time that the current invocation has used."""
         return self.loop.time() - self._begun_s
 
-    # A watchdog
+    # The watchdog interface
 
     @contextmanager
     def watch(self, left_s, report, **_):
@@ -130,16 +129,16 @@ class Sandbox:
             return  # Another thread has reported it.
         watch[1]()
 
-    # A context
+    # The Lambda context interface
 
     def get_remaining_time_in_millis(self) -> float:
         return (self._timeout_s - self.spent_s) * 1_000.0
 
     def run(self, threads: ThreadPoolExecutor, invocation: Callable[[], T]) -> T:
-        """Runs an invocation from now on, in no time of the outer loop's. Raises ``SystemExit``
-        if the process ended; the sandbox is closed then.
+        """Run an invocation without advancing the outer loop's clock.
 
-        On a thread, because a thread runs one event loop at a time.
+        If the process ends, close the sandbox and raise ``SystemExit``. The invocation needs its
+        own thread, because a thread can run only one event loop at a time.
         """
         self.loop.advance(max(0.0, self._outer_s() - self.loop.time()))
         self._begun_s = self.loop.time()

@@ -22,7 +22,7 @@ from tests.support.packed import packed
 
 CALL_S = 0.001
 MAX_PROCESSES = 4
-"""The worker processes that share the shards."""
+"""The maximum number of worker processes that share the shards."""
 
 
 class Application:
@@ -100,7 +100,7 @@ def play_worker(incident, consumer, seed, **policy):
 
 
 class Threads(threading.local):
-    """The clock of threads that take turns in virtual time. It also stands in for an event."""
+    """The clock of threads that take turns in virtual time. It also replaces a stop event."""
 
     async def run(self, function):
         environment = ExecutionEnvironment(math.inf)
@@ -118,7 +118,7 @@ class Threads(threading.local):
 
 
 def play_kcl(incident, consumer, seed, **policy):
-    """Each shard has a synchronous handler, and a thread for its redrives."""
+    """Run the KCL adapter with two threads per shard: one for records and one for redrives."""
     app, clock = Application(incident, seed), Threads()
     on_failure = FailurePolicy.park(
         ParkingLot(consumer="app", store=MemoryParkingStore()), **policy

@@ -19,9 +19,12 @@ from tests.shardlane.histories.sink_consumers import play_kcl, play_worker
 
 KINDS = ("token_bucket", "fixed_windows", "random_errors", "slow_responses", "flapping", "healthy")
 MAX_EXTRA_WAIT_S = dict.fromkeys(KINDS, 180) | {"flapping": 300, "healthy": 10}
-"""Compared with Powertools. A healthy sink has a dead tenant, which Powertools does not meet."""
+"""The allowed wait beyond Powertools' wait.
+
+A ``healthy`` history contains a tenant whose records always fail, but Powertools' run omits it.
+"""
 MAX_SHARED_WAIT_S = 480
-"""Behind a rate limit that several shards share."""
+"""The allowed wait if several shards share a rate limit."""
 
 
 class SinkHistory(NamedTuple):
@@ -32,7 +35,7 @@ class SinkHistory(NamedTuple):
 
 
 def drawn(seed, *, max_per_s=20, traffic_s=900):
-    """The traffic uses 30% to 70% of what the sink accepts."""
+    """Return a history whose traffic uses 30% to 70% of the sink's capacity."""
     random, kind = Random(seed), KINDS[seed % len(KINDS)]
     capacity = random.randint(5, max_per_s)
     slow_s, period_s = random.uniform(0.2, 3), random.uniform(20, 120)
@@ -60,7 +63,7 @@ def drawn(seed, *, max_per_s=20, traffic_s=900):
 
 
 def shared(seed, **sizes):
-    """The same history, in which several shards share the sink."""
+    """Return the history of ``drawn``, but with several shards that share the sink."""
     history, random = drawn(seed, **sizes), Random(f"{seed}/shards")
     keys = random.choice([20, 200, None])
     incident = replace(history.incident, shards=random.choice([2, 4, 8, 16]), keys=keys)
@@ -80,7 +83,8 @@ def in_lambda(history):
         "the backlog ends": ours.overdue == 0,
         "wait": ours.longest_wait_s <= max(allowed_s, MAX_SHARED_WAIT_S * is_shared),
     }
-    if incident.dead_one_in:  # Its keys are redriven for the whole run, so their calls add up.
+    # A dead tenant's keys are redriven throughout the run, so the load is not compared.
+    if incident.dead_one_in:
         targets["dead keys are parked"] = ours.max_parked_keys > 0
     else:
         targets["load on the sink"] = ours.sent <= (4 if consumer.bulk_size else 1.5) * theirs.sent

@@ -1,5 +1,7 @@
-"""``python -m tests.shardlane.histories.soak``: many histories of keyed batches and of redrives
-under fire, on all cores, until one breaks the contract."""
+"""Runs batch and redrive histories on all cores until one violates the delivery contract.
+
+Run it with ``python -m tests.shardlane.histories.soak``.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ def redrives_break(seed: int) -> bool:
 
 
 def broken_redrives(seed: int) -> list[str]:
-    """Play one history. Consecutive seeds cover every variant in every weather."""
+    """Return one history's breaches. Consecutive seeds cover every variant and fault profile."""
     weather = (STORM, FIRE, CROWD, SPARSE)[seed // 8 % 4]
     with played(varied(seed, MemoryParkingStore(), weather)) as broken:
         return broken

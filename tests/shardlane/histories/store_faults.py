@@ -1,4 +1,4 @@
-"""Fails the parking store, or ends its caller, at the calls that a history names."""
+"""Injects throttling and crashes into the parking store calls that a history specifies."""
 
 from shardlane.errors import StoreUnavailable
 from tests.support.faulty_store import FaultyStore

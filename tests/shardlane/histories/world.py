@@ -1,5 +1,7 @@
-"""Plays a history: a stream, its mapping, the function, its parking lot and redrives of it, in
-virtual time. The local mapping is the oracle of what the service would do."""
+"""Runs a history against a stream, a mapping, a function and its parking lot in virtual time.
+
+The lab's event source mapping stands in for the Lambda service.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +27,14 @@ from tests.support.packed import packed
 CONSUMER = "billing"
 SETTLES_WITHIN_S = 20_000.0
 MOST_REDRIVES = 100
-"""Of a key until its lot is empty: every record of it may fail some times, and crash some."""
+"""The maximum number of redrives to empty the lot. Each record may fail or crash repeatedly."""
 HOLD_S = 61.0
-"""A redrive holds a key for the consumer's time-out and a minute."""
+"""A redrive holds a key for the function's timeout plus a minute."""
 
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """What came of a history."""
+    """The result of a history."""
 
     breaches: tuple[str, ...]
     trace: tuple[str, ...]
@@ -40,18 +42,18 @@ class Played:
     handled: int
     dropped: int
     given_up: int
-    """By the mapping, and not handled before."""
+    """The number of records that the mapping discarded before they were handled or dropped."""
     parked: int
-    """How often a record was put into the lot."""
+    """The number of distinct records that were in the lot at the end of a delivery."""
     inversions: int
     duplicates: int
     crashes: int
     throttles: int
     invocations: int
     waited_s: float
-    """Of the records whose key never fails, from arrival to their first effect, in total."""
+    """The total time from arrival to first effect, for the records of keys that never fail."""
     waiting: int
-    """How many records those are."""
+    """The number of records in ``waited_s``."""
     store_calls: int
 
 
@@ -82,7 +84,7 @@ class _World:
         self.function = Function(self, kind)
         self.trial = MappingTrial(self._invoked, self._config(), self._trial_settings())
 
-    # What the function sees
+    # The interface that ``Function`` uses
 
     def parked_keys(self) -> set[str]:
         return {key.key for key in self._memory.keys(CONSUMER)}
@@ -90,7 +92,7 @@ class _World:
     def now_s(self) -> float:
         return self.trial.now_s
 
-    # The play
+    # Running the history
 
     def run(self) -> None:
         for event in self.history.events:
@@ -177,7 +179,7 @@ class _World:
             )
         except ServiceError as error:
             if error.code not in ("ResourceInUseException", "LimitExceededException"):
-                raise  # while the last split is under way
+                raise  # Only the errors caused by an unfinished earlier split are ignored.
 
     def _settle(self) -> None:
         try:
@@ -196,8 +198,10 @@ class _World:
     # Redrives
 
     def _drain(self) -> None:
-        """Redrives until no key is quarantined any more; the mapping has nothing left to do, and
-        its polls would take most of the time."""
+        """Redrive until no key is parked.
+
+        The mapping is stopped first, because its idle polls would take most of the run time.
+        """
         self.trial.stop()
         for _ in range(MOST_REDRIVES):
             if not self._memory.keys(CONSUMER):
@@ -206,11 +210,12 @@ class _World:
             self._redrive_all()
 
     def _redrive_all(self) -> None:
-        """Asks the function for it, as the schedule and the command line do."""
+        """Invoke the function with a redrive event for all parked keys, as the CLI does."""
         parked = [key.key_hash for key in self._memory.keys(CONSUMER)]
         if not parked:
             return
-        with suppress(SystemExit, StoreUnavailable):  # its hold runs out by itself
+        # A failed redrive's holds expire automatically.
+        with suppress(SystemExit, StoreUnavailable):
             self.function.invoke(redrive_event(parked), from_mapping=False)
 
     # The mapping
@@ -227,7 +232,7 @@ class _World:
             }
 
     def _look(self) -> None:
-        """What the mapping did since: records given up, checkpoints."""
+        """Report the mapping's newly discarded records and its checkpoints to the ledger."""
         if not hasattr(self, "trial"):
             return
         for message in self.trial.on_failure[self._given_up_seen :]:

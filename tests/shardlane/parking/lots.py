@@ -54,7 +54,7 @@ def parked_key(key: str = "alice", **fields: Any) -> ParkedKey:
 
 @contextmanager
 def dynamodb_store() -> Iterator[DynamoDBParkingStore]:
-    """A store on an empty table of moto's, in this process."""
+    """Yield a store on an empty table in moto, which runs in this process."""
     with mock_aws():
         dynamodb = boto3.client("dynamodb", region_name="eu-west-1")
         for table, keys in TABLES.items():

@@ -1,4 +1,4 @@
-"""Fixtures of a DynamoDB table in this process, for every suite that wants one."""
+"""Provides fixtures for an in-process DynamoDB parking table."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.shardlane.parking.lots import dynamodb_store, wipe
 
 @pytest.fixture(scope="module")
 def credentials() -> Iterator[None]:
-    """Never anybody's real account."""
+    """Set dummy credentials, so that no test can use a real account."""
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")

@@ -1,4 +1,4 @@
-"""Requests that make no sense, from a seed: nearly right ones and wholly wrong ones."""
+"""Generates malformed Kinesis requests from a seed, from nearly valid to entirely invalid."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _ODD: list[Any] = [
 
 
 class Garbage:
-    """Makes requests; ``issued`` tokens and ARNs of a live stream make some of them dangerous."""
+    """Generates requests. Some use real tokens and ARNs from ``issued`` to get past validation."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -49,7 +49,7 @@ class Garbage:
         self._operations = sorted(self._service["operations"])
 
     def request(self) -> tuple[str, str, bytes]:
-        """Operation, content type and body."""
+        """Return a request's operation, content type and body."""
         operation = self.random.choice(self._operations)
         shape = self._service["operations"][operation]["input"]["shape"]
         values = self._value(shape, 0)
@@ -62,7 +62,7 @@ class Garbage:
         return operation, kind, body
 
     def mutated(self, data: bytes) -> bytes:
-        """Some bytes changed, cut out, doubled or put in."""
+        """Return ``data`` with a few bytes changed, deleted, duplicated or inserted."""
         changed = bytearray(data)
         for _ in range(self.random.randint(1, 8)):
             at = self.random.randrange(len(changed) + 1)

@@ -1,4 +1,4 @@
-"""The service in this process, on an event loop whose clock jumps."""
+"""Calls the local Kinesis in this process, on a virtual-time event loop."""
 
 from __future__ import annotations
 

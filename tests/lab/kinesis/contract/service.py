@@ -1,7 +1,7 @@
-"""One service, two ways to it: what the contract tests speak to.
+"""Defines the interface through which the contract tests call the local Kinesis.
 
-Both have a clock that only the test moves, so a rule about five minutes takes no time and no
-limit depends on how fast this machine is.
+One implementation uses boto3 and the other runs in process. Only the test advances their clocks, so
+a five-minute rule takes no real time and no limit depends on the machine's speed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ STREAM = "orders"
 
 
 class Refused(Exception):
-    """The service's error, whichever client saw it."""
+    """An error from the service, in the same form for both clients."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
@@ -27,7 +27,7 @@ class Refused(Exception):
 
 
 class EventFeed(Protocol):
-    """An open subscription. What it received so far is in ``events``."""
+    """An open subscription. ``events`` contains the events that it has received so far."""
 
     events: list[dict[str, Any]]
     ended: bool
@@ -38,20 +38,19 @@ class Service(Protocol):
     model: Kinesis
 
     def call(self, operation: str, **request: Any) -> dict[str, Any]:
-        """Raises ``Refused``."""
+        """Call an operation and return its response. Raises ``Refused``."""
         ...
 
     def subscribe(self, **request: Any) -> EventFeed:
-        """Raises ``Refused``."""
+        """Call SubscribeToShard. Raises ``Refused``."""
         ...
 
     def until(self, condition: Callable[[], bool]) -> None:
-        """Lets what is due happen until the condition holds, without moving the clock. Fails if
-        it does not come to hold."""
+        """Wait for the condition without advancing the clock, and fail if it is not met."""
         ...
 
     def settle(self) -> None:
-        """Lets what is due happen."""
+        """Let the service deliver the events that are already due."""
         ...
 
     def advance(self, seconds: float) -> None: ...
@@ -63,7 +62,7 @@ class Service(Protocol):
 
 
 def ms(timestamp: Any) -> float:
-    """A time-stamp of either client in epoch milliseconds."""
+    """Convert a timestamp from either client to epoch milliseconds."""
     seconds = timestamp.timestamp() if isinstance(timestamp, datetime) else timestamp
     return round(float(seconds) * 1000, 3)
 
@@ -121,7 +120,7 @@ def subscribe(
 
 
 def shards(service: Service, **more: Any) -> list[dict[str, Any]]:
-    """By ListShards, every page."""
+    """Return the shards from all pages of ListShards."""
     answer = service.call("ListShards", StreamName=STREAM, **more)
     found: list[dict[str, Any]] = answer["Shards"]
     while "NextToken" in answer:

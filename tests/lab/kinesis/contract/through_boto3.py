@@ -1,4 +1,4 @@
-"""The service as an unmodified boto3 sees it: over HTTP, on a port of this machine."""
+"""Calls the local Kinesis with an unmodified boto3 client, over HTTP on a local port."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.lab.kinesis.contract.service import EventFeed, Refused
 T = TypeVar("T")
 
 PATIENCE_S = 60.0
-"""Real seconds for something that is due to come over the socket."""
+"""The timeout, in real time, for an expected response or event."""
 
 
 class LoopThread:
-    """An event loop for servers, beside the test that blocks in boto3."""
+    """Runs the servers' event loop in another thread, because boto3 blocks the test's thread."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
@@ -44,7 +44,7 @@ class LoopThread:
 
 
 def boto3_client(port: int, **config: Any) -> Any:
-    """Without retries, which would hide what the service said, and without checks of its own."""
+    """Return a client without retries or validation, which would hide the service's errors."""
     return boto3.client(
         "kinesis",
         endpoint_url=f"http://127.0.0.1:{port}",
@@ -121,7 +121,7 @@ class ServiceThroughBoto3:
             time.sleep(0.002)
 
     def settle(self) -> None:
-        """One frame gap and one turn of the socket: what is due is on its way by then."""
+        """Wait long enough for the server to send the next frame and for the client to read it."""
         time.sleep(0.1)
 
     def advance(self, seconds: float) -> None:
@@ -131,7 +131,7 @@ class ServiceThroughBoto3:
         self.now_ms += step_ms
         for stream in self.model.account.streams.values():
             for shard in stream.shards:
-                shard.notify()  # the real loop does not know that time has jumped
+                shard.notify()  # The real event loop does not notice that the clock has advanced.
 
     def close(self) -> None:
         self._threads.run(self._server.stop())

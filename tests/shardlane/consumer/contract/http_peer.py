@@ -1,4 +1,4 @@
-"""A server over HTTP/1.1 that answers what a test says, byte by byte."""
+"""Provides an HTTP/1.1 server that sends exactly the bytes that a test specifies."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ class Peer:
         self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self.number = number
-        """Of the connection, from 1."""
+        """The number of the connection, starting at 1."""
         self._reader = reader
         self._writer = writer
 
     async def request(self) -> bytes:
-        """The next one's body; raises ``IncompleteReadError`` if the client has closed."""
+        """Return the next request's body. Raises ``IncompleteReadError`` if the client closes."""
         head = await self._reader.readuntil(b"\r\n\r\n")
         length = re.search(rb"(?i)\r\ncontent-length: (\d+)", head)
         assert length is not None
@@ -49,7 +49,7 @@ Serve = Callable[[Peer], Awaitable[None]]
 
 @asynccontextmanager
 async def serving(serve: Serve) -> AsyncIterator[int]:
-    """The port of a server; its connections have ended when this ends."""
+    """Start a server and yield its port. All of its connections are closed on exit."""
     peers: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

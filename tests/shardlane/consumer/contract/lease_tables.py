@@ -1,4 +1,4 @@
-"""Every lease store, empty, for the contract."""
+"""Provides an empty lease table of each kind for the contract tests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def store(kind: str, name: str = "leases") -> LeaseStore:
 
 
 class LeaseTables:
-    """One store of each kind for many tests, emptied in between: making clients takes long."""
+    """Reuses one store of each kind and empties it for each test, because clients start slowly."""
 
     def __init__(self) -> None:
         self._stores = {kind: store(kind) for kind in KINDS}
@@ -56,7 +56,7 @@ class LeaseTables:
 
 
 async def put(leases: LeaseTable, lease: Lease) -> Lease:
-    """Stores a lease as it is; a store can only create free ones at counter 0 otherwise."""
+    """Store the lease as given, including its owner and counter."""
     answer = await leases.create(lease)
     assert isinstance(answer, Done)
     return lease

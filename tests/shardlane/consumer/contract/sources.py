@@ -1,4 +1,4 @@
-"""Both kinds of source, each through real boto3 over HTTP and in virtual time."""
+"""Runs polling and fan-out sources in two ways: through boto3 over HTTP, and in virtual time."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ PATIENCE_S = 60.0
 SHARD = "shardId-000000000000"
 
 RULES = SubscriptionRules(floor_s=0.3, in_use_s=0.1, backoff=Backoff(first_ms=10, most_ms=100))
-"""The service's five seconds, made short: the tests' service knows of it."""
+"""Shortens the five-second wait between subscriptions. ``LIMITS`` does so for the service."""
 LIMITS = Limits(resubscribe_s=0.25, subscribe_per_s=None, creating_streams=None)
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A source by a way to the service."""
+    """A combination of a source and a transport."""
 
     fan_out: bool
     over_http: bool
@@ -65,7 +65,7 @@ class Kind:
 
     @property
     def reading(self) -> str:
-        """The operation that reads."""
+        """The name of the Kinesis operation that reads records."""
         return "SubscribeToShard" if self.fan_out else "GetRecords"
 
 
@@ -73,7 +73,7 @@ KINDS = tuple(Kind(fan_out, over_http) for fan_out in (False, True) for over_htt
 
 
 class Scene:
-    """A stream of one shard that consumers read."""
+    """A stream and the subscriptions that read it."""
 
     def __init__(self, kind: Kind, model: Kinesis, port: KinesisPort, wall: Callable[[], float]):
         self.kind = kind
@@ -90,7 +90,7 @@ class Scene:
         return self.model.call(operation, {"StreamName": STREAM, **request}, self._wall_ms())
 
     def put(self, data: bytes, key: str = "k") -> str:
-        """Returns the sequence number."""
+        """Put a record and return its sequence number."""
         return str(self.call("PutRecord", PartitionKey=key, Data=data)["SequenceNumber"])
 
     def put_all(self, *data: str) -> None:
@@ -98,7 +98,7 @@ class Scene:
             self.put(each.encode())
 
     async def newest_arrival_ms(self) -> int:
-        """Of the last record of the first shard."""
+        """Return the arrival time of the first shard's last record."""
         request = {"StreamName": STREAM, "ShardId": SHARD, "ShardIteratorType": "TRIM_HORIZON"}
         opened = await self.port.call("GetShardIterator", request)
         read = await self.port.call("GetRecords", {"ShardIterator": opened["ShardIterator"]})
@@ -142,7 +142,7 @@ class Scene:
         return subscription
 
     async def until_reading(self, subscription: Subscription) -> None:
-        """Until a read was answered, or a subscription stands."""
+        """Wait until a read has returned or an enhanced fan-out subscription is open."""
         await self.until(lambda: _is_reading(subscription))
 
     async def stop(self, subscription: Subscription) -> RunResult:
@@ -158,7 +158,7 @@ class Scene:
             subscription.stop()
         await asyncio.gather(*self._runs.values(), return_exceptions=True)
 
-    # --- what came --------------------------------------------------------------------------
+    # --- received records -------------------------------------------------------------------
 
     @property
     def data(self) -> list[str]:
@@ -174,7 +174,7 @@ class Scene:
 
 
 def stats_of(subscription: Subscription) -> Stats | None:
-    """None while it does not run yet."""
+    """Return the subscription's statistics, or None if it is not running yet."""
     try:
         return subscription.stats()
     except ConsumerError:
@@ -189,7 +189,7 @@ def _is_reading(subscription: Subscription) -> bool:
 def play(
     kind: Kind, scene: Callable[[Scene], Coroutine[Any, Any, T]], *faults: Fault, shards: int = 1
 ) -> T:
-    """Plays a scene; ``faults`` happen to what it reads."""
+    """Run ``scene`` against a new stream, and inject ``faults`` into the service."""
     model = Kinesis(limits=LIMITS, faults=FaultPlan(faults) if faults else None)
 
     async def main() -> T:

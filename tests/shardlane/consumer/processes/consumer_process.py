@@ -1,4 +1,4 @@
-"""``shardlane consume`` in a process of its own, watched from outside."""
+"""Runs ``shardlane consume`` in a separate process, and reads its output and handled records."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from shardlane_lab.experiment.process import local_environment
 
 PATIENCE_S = 120.0
-"""For what happens at once on an idle machine."""
+"""The timeout for steps that finish immediately on an idle machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,20 +26,20 @@ class Handled:
     key: str
     shard_id: str
     at_s: float
-    """On the machine's monotonic clock, which all processes share."""
+    """The time on the machine's monotonic clock, which all processes share."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
     status: int
     within_s: float
-    """From the signal to the end, seen from outside."""
+    """The time that the test waited for the process to exit."""
     said: str
-    """Its standard error."""
+    """The standard error of the process."""
 
 
 class ConsumerProcess:
-    """Runs from its making to ``stop`` or ``kill``."""
+    """A worker process that starts on construction and runs until ``stop`` or ``kill``."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class ConsumerProcess:
         self._process.wait()
 
     def until(self, condition: Callable[[], bool], what: str, within_s: float = PATIENCE_S) -> None:
-        """Waits for it; fails with what the process has said."""
+        """Wait for the condition. On a timeout or an exit, fail with the standard error."""
         until_s = time.monotonic() + within_s
         while not condition():
             assert self._process.poll() is None, f"{self.name} has ended: {self.said}"
@@ -113,7 +113,7 @@ class ConsumerProcess:
 
 
 def first_handlings(handled: Iterable[Handled]) -> dict[str, list[int]]:
-    """The numbers of each key in the order in which they were handled first."""
+    """Return each key's record numbers in the order in which they were first handled."""
     seen: set[str] = set()
     found: dict[str, list[int]] = defaultdict(list)
     for each in sorted(handled, key=lambda each: each.at_s):

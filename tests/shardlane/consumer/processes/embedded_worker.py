@@ -20,7 +20,7 @@ class Worker:
         self.handled.append(record.text())
 
     async def until(self, condition):
-        """Wait for the condition. Raises the error that ends the run first."""
+        """Wait for the condition. If the run fails first, raise its error."""
         async with asyncio.timeout(HANG_S):
             while not condition():
                 await asyncio.wait([self.task], timeout=0.02)

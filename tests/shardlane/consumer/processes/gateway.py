@@ -154,7 +154,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def handle(self):
-        with suppress(OSError, http.client.HTTPException):  # Either side ends a subscription.
+        with suppress(OSError, http.client.HTTPException):  # Either side can close a subscription.
             super().handle()
 
     def log_message(self, *_):

@@ -1,4 +1,4 @@
-"""Handlers for ``shardlane consume``, in a process of its own: what they see goes into a file."""
+"""Provides handlers for ``shardlane consume`` that append each record to a file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _FIXED = Path(os.environ.get("FIXED_FILE", os.devnull))
 
 
 def _note(record: Record) -> None:
-    """One write a record: another process's kill leaves no half line."""
+    """Append the record with a single write, so that a kill cannot leave a partial line."""
     line = f"{record.text()} {record.partition_key} {record.shard_id} {time.monotonic_ns()}\n"
     descriptor = os.open(_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(descriptor, line.encode())
@@ -44,14 +44,14 @@ def hang(record: Record) -> None:
 
 
 def fail_until_fixed(record: Record) -> None:
-    """Of alice's records, until a file is there."""
+    """Fail for the key ``alice`` until the file ``FIXED_FILE`` exists."""
     if record.partition_key == "alice" and not _FIXED.exists():
         raise RuntimeError("boom")
     _note(record)
 
 
 def kill_process(record: Record) -> None:
-    """Die as the kernel's out-of-memory killer would end the process."""
+    """Kill the process on the record ``fatal``, as the kernel's out-of-memory killer would."""
     if record.text() == "fatal":
         os.kill(os.getpid(), signal.SIGKILL)
     _note(record)

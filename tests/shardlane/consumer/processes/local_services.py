@@ -1,4 +1,4 @@
-"""The local Kinesis and moto's DynamoDB, each a process of its own, for consumers in others."""
+"""Runs the local Kinesis and moto's DynamoDB in separate processes, for tests of real workers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ ACTIVE_WITHIN_S = 60.0
 
 
 class LocalServices:
-    """``variables`` are the environment of whoever is to reach them."""
+    """Clients of both services.
+
+    ``variables`` is the environment that a worker needs to use them.
+    """
 
     def __init__(self, kinesis_url: str, dynamodb_url: str) -> None:
         self.variables = {
@@ -63,7 +66,7 @@ class LocalServices:
         return str(described["StreamDescriptionSummary"]["StreamStatus"])
 
     def open_shards(self, name: str) -> list[dict[str, Any]]:
-        """By their hash keys."""
+        """Return the open shards, sorted by their starting hash keys."""
         shards = self.kinesis.list_shards(StreamName=name)["Shards"]
         return sorted(
             (each for each in shards if "EndingSequenceNumber" not in each["SequenceNumberRange"]),
@@ -87,7 +90,7 @@ class LocalServices:
         self.wait_active(name)
 
     def put(self, name: str, *records: tuple[str, str]) -> None:
-        """(data, key) by (data, key), in order."""
+        """Put the (data, key) pairs one at a time, in order."""
         for data, key in records:
             self.kinesis.put_record(StreamName=name, Data=data.encode(), PartitionKey=key)
 
@@ -108,7 +111,7 @@ class LocalServices:
         )
 
     def owners(self, table: str) -> dict[str, str | None]:
-        """Shard → who has its lease."""
+        """Return the owner of each shard's lease, or None for a lease without one."""
         items = self.dynamodb.scan(TableName=table, ConsistentRead=True)["Items"]
         return {
             item["leaseKey"]["S"]: item["leaseOwner"]["S"] if "leaseOwner" in item else None
@@ -120,14 +123,17 @@ class LocalServices:
 def local_services(
     faults: Path | None = None, *, tables: bool = True, settings: Path | None = None
 ) -> Iterator[LocalServices]:
-    """``faults``: of the local Kinesis. Without ``tables`` there is no DynamoDB."""
+    """Start the services. ``faults`` is a fault file for the local Kinesis.
+
+    DynamoDB is not started if ``tables`` is False.
+    """
     with ExitStack() as closing:
         given = [] if faults is None else ["--faults", str(faults)]
         given += [] if settings is None else ["--settings", str(settings)]
         kinesis = closing.enter_context(
             _process("shardlane_lab.cli.main", "kinesis", "--port", "0", *given)
         )
-        dynamodb_url = "http://127.0.0.1:1"  # nobody listens there
+        dynamodb_url = "http://127.0.0.1:1"  # Nothing listens on this port.
         if tables:
             dynamodb = closing.enter_context(_process("shardlane_lab.aws.moto_server", "0"))
             assert dynamodb.stdout is not None

@@ -9,7 +9,7 @@ from tests.shardlane.consumer.processes.handlers import note
 
 
 def hang_in_a_pool(record):
-    """A normal exit would wait for the pool's thread."""
+    """Hang in a thread pool, whose thread would block a normal exit of the interpreter."""
     if record.text() == "hang":
         ThreadPoolExecutor().submit(time.sleep, 3600).result()
     note(record)

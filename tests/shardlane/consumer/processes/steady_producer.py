@@ -1,4 +1,4 @@
-"""Numbered records at a steady rate, from a thread, with ``Producer``."""
+"""Sends numbered records at a steady rate from a background thread, using ``Producer``."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ _BATCH_S = 0.1
 
 
 class SteadyProducer:
-    """Sends ``rate_per_s`` records a second, each with the next number, over ``keys`` keys in
-    turn; a send that takes long is made up for."""
+    """Sends ``rate_per_s`` numbered records per second, cycling through ``keys`` keys.
+
+    After a slow send, the next batch is larger, which maintains the average rate.
+    """
 
     def __init__(
         self, stream: str, variables: Mapping[str, str], *, rate_per_s: int, keys: int
@@ -35,7 +37,7 @@ class SteadyProducer:
         self._thread.start()
 
     def stop(self) -> int:
-        """Returns how many records the stream has. Raises what sending has failed with."""
+        """Stop and return the number of records sent. If sending failed, raise its error."""
         self._stopping.set()
         self._thread.join()
         if self._failure is not None:
@@ -45,7 +47,7 @@ class SteadyProducer:
     def _run(self) -> None:
         try:
             asyncio.run(self._send())
-        except BaseException as error:  # for whoever stops it
+        except BaseException as error:  # ``stop`` raises it again.
             self._failure = error
 
     async def _send(self) -> None:

@@ -1,4 +1,4 @@
-"""Aggregates as the Kinesis Producer Library packs them, small ones."""
+"""Builds small aggregates in the format of the Kinesis Producer Library."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shardlane.formats.aggregate import MAGIC
 
 
 def aggregated(records: Sequence[tuple[str, bytes]]) -> bytes:
-    """An aggregate of (key, data) pairs; keys and data under 128 bytes."""
+    """Return an aggregate of (key, data) pairs. Each field must be shorter than 128 bytes."""
     keys = sorted({key for key, _ in records})
     message = b"".join(_field(1, key.encode()) for key in keys)
     for key, data in records:

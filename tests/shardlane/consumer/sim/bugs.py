@@ -1,4 +1,4 @@
-"""Bugs that other consumers have had, put into ours: the checker has to find each of them."""
+"""Injects bugs that other consumers have had. The simulation must detect each of them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ Bug = Callable[[pytest.MonkeyPatch], None]
 
 
 def latest_settled_instead_of_the_prefix(patch: pytest.MonkeyPatch) -> None:
-    """A checkpoint is the highest settled record, whatever is open below it."""
+    """The checkpoint moves to the highest settled record, even if earlier ones are unsettled."""
 
     settle = ShardProgress.settle
 
@@ -70,7 +70,7 @@ def _order(place: tuple[str, int]) -> tuple[int, int]:
 
 
 def children_at_latest(patch: pytest.MonkeyPatch) -> None:
-    """A child of a shard that was read starts at the time of its discovery."""
+    """A child shard starts at the time of its discovery instead of at its first record."""
 
     lease = ShardSync._lease
 
@@ -81,12 +81,12 @@ def children_at_latest(patch: pytest.MonkeyPatch) -> None:
 
 
 def checkpoints_without_fencing(patch: pytest.MonkeyPatch) -> None:
-    """Whoever thinks that it holds a lease may write its checkpoint."""
+    """A worker can write a checkpoint after it has lost the lease."""
     patch.setattr(lease, "may_write", lambda *_: True)
 
 
 def a_full_channel_drops(patch: pytest.MonkeyPatch) -> None:
-    """What does not fit is logged and forgotten."""
+    """Records that arrive while the channel is full are discarded."""
     offer = Channel.offer
 
     def lossy(
@@ -99,7 +99,7 @@ def a_full_channel_drops(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_deadline(patch: pytest.MonkeyPatch) -> None:
-    """An owner goes on until a write of its tells that it lost the lease."""
+    """A worker keeps processing until a rejected write shows that it has lost the lease."""
     patch.setattr(HeldLease, "deadline_s", property(lambda self: float("inf")))
 
 
@@ -115,7 +115,7 @@ def retries_do_not_hold_their_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_expired_iterator_reopens_at_latest(patch: pytest.MonkeyPatch) -> None:
-    """What came since the last read is left out."""
+    """After an iterator expires, the records that arrived since the last read are skipped."""
     refused = polling_reader.refused
 
     def reopen(shard: Any, refusal: Any) -> Any:
@@ -127,7 +127,7 @@ def an_expired_iterator_reopens_at_latest(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_subscription_resumes_at_latest(patch: pytest.MonkeyPatch) -> None:
-    """After a stream that broke, what came meanwhile is left out."""
+    """After a subscription fails, the records that arrived in the meantime are skipped."""
     subscription = fan_out_reader.FanOutReader._subscription
 
     async def forgetful(self: Any) -> Any:
@@ -144,7 +144,7 @@ def read_means_settled_at_the_end(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_child_needs_one_parent(patch: pytest.MonkeyPatch) -> None:
-    """Of a merged shard's parents only one is waited for."""
+    """A merged shard starts as soon as one of its parents has ended."""
 
     def is_startable(row: Lease, rows: Mapping[str, Lease], listed: Any) -> bool:
         known = [rows[parent] for parent in row.parents if parent in rows]
@@ -154,7 +154,7 @@ def a_child_needs_one_parent(patch: pytest.MonkeyPatch) -> None:
 
 
 def children_do_not_wait(patch: pytest.MonkeyPatch) -> None:
-    """Every shard that is listed is read at once."""
+    """A child shard starts before its parents have ended."""
     patch.setattr(observer, "is_startable", lambda *_: True)
 
 
@@ -173,7 +173,7 @@ def checkpoints_forget_the_place_in_an_aggregate(patch: pytest.MonkeyPatch) -> N
 
 
 def everyone_else_is_dead(patch: pytest.MonkeyPatch) -> None:
-    """Leases are taken without waiting for their time to live."""
+    """Every lease counts as expired, so workers take leases from healthy owners."""
     patch.setattr(LeaseAges, "is_expired", lambda self, row: True)
 
 
@@ -188,13 +188,13 @@ def a_seek_keeps_the_old_generation(patch: pytest.MonkeyPatch) -> None:
 
 
 def reads_without_a_pace(patch: pytest.MonkeyPatch) -> None:
-    """The next read goes out as soon as the last one is answered."""
+    """Each read is sent as soon as the previous one returns."""
     patch.setattr(Pace, "started", lambda self, now_s: None)
     patch.setattr(Pace, "answered", lambda self, size_bytes, draw, *, at_tip: None)
 
 
 def no_bound_on_the_unsettled(patch: pytest.MonkeyPatch) -> None:
-    """A key that is stuck lets its shard fill the memory."""
+    """A shard's unsettled records have no limit, so a stuck key can exhaust the memory."""
     fill = Admission.fill
 
     def unbounded(self: Any) -> Any:
@@ -208,7 +208,7 @@ def no_bound_on_the_unsettled(patch: pytest.MonkeyPatch) -> None:
 
 
 def checkpoints_at_every_move(patch: pytest.MonkeyPatch) -> None:
-    """A write for every record that is settled."""
+    """A checkpoint is written whenever the watermark moves."""
     patch.setattr(
         HeldLease, "due_s", lambda self, *, moved: self.renewed_s + (0.0 if moved else 3.0)
     )
@@ -222,7 +222,7 @@ def checkpoints_at_every_move(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_create_overwrites(patch: pytest.MonkeyPatch) -> None:
-    """A lease that is there already is created again, from the start."""
+    """Creating a lease overwrites an existing one, which resets its checkpoint."""
 
     async def create(self: Any, new: Lease) -> Any:
         self.rows[new.shard_id] = new
@@ -232,7 +232,7 @@ def a_create_overwrites(patch: pytest.MonkeyPatch) -> None:
 
 
 def parked_keys_are_not_read_at_a_take(patch: pytest.MonkeyPatch) -> None:
-    """A new owner does not know what the last one has parked."""
+    """A shard's new owner ignores the keys that the previous owner parked."""
     read = LotScreening._read_parked_keys
 
     async def forgetful(self: LotScreening) -> None:
@@ -243,7 +243,7 @@ def parked_keys_are_not_read_at_a_take(patch: pytest.MonkeyPatch) -> None:
 
 
 def an_unknown_parking_did_not_happen(patch: pytest.MonkeyPatch) -> None:
-    """Without an answer the record is taken for parked and its key for free."""
+    """If the store does not respond, the record counts as parked but its key does not."""
     finish = Settlement.finish
 
     def forgetful(
@@ -272,7 +272,7 @@ def a_drain_starts_every_queued_record(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_same_shard_is_asked_first(patch: pytest.MonkeyPatch) -> None:
-    """Room in a lane always goes to the same one of the shards that wait for it."""
+    """Free space in a lane always goes to the waiting shard with the lowest ID."""
     extend = Admission.extend
 
     def unfair(self: Admission) -> None:
@@ -285,7 +285,7 @@ def the_same_shard_is_asked_first(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_busy_batch_worker_is_woken(patch: pytest.MonkeyPatch) -> None:
-    """The only wake-up can go to a worker that is in a call."""
+    """The only wake-up signal can go to a worker that is busy with a call."""
     patch.setattr(BatchChannel, "stop_collecting", lambda self, lane: None)
 
 
@@ -294,7 +294,7 @@ LIVENESS_BUGS: dict[Bug, tuple[int, str]] = {
     the_same_shard_is_asked_first: (34, "keeps passing over"),
     a_busy_batch_worker_is_woken: (20, "has an idle worker"),
 }
-"""For each bug, the seed of a ``busy`` history that finds it, and a part of the breach."""
+"""Maps each bug to the seed of a ``busy`` history that detects it, and to part of the message."""
 
 BUGS: tuple[Bug, ...] = (
     latest_settled_instead_of_the_prefix,

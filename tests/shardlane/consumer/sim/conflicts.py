@@ -1,4 +1,4 @@
-"""Transactions that take time and conflict on the lease item, as DynamoDB's do.
+"""Simulates DynamoDB transactions, which take time and conflict on the lease item.
 
 A transaction takes 15 ms and occupies the item for 10 ms of them. The timings are assumptions.
 """
@@ -33,7 +33,7 @@ class LockstepPool:
         return _unpack(await asyncio.shield(task))
 
     def close(self):
-        """Each thread ends with its call."""
+        """There is nothing to close, because each thread ends with its call."""
 
     async def _drive(self, call):
         loop, requests, replies = asyncio.get_running_loop(), SimpleQueue(), SimpleQueue()
@@ -71,13 +71,14 @@ def _unpack(outcome):
 def lockstep_threads():
     with (
         patch.multiple(lot_client, DaemonPool=LockstepPool, wait_in_thread=wait_in_thread),
-        patch.object(RedriveLot, "blocking", False),  # It would start threads and really sleep.
+        # A blocking lot would start threads and sleep in real time.
+        patch.object(RedriveLot, "blocking", False),
     ):
         yield
 
 
 class LeaseItems:
-    """Decides which requests the lease table rejects. It saves up one second of capacity."""
+    """Decides which requests the lease table rejects. Its burst capacity is one second's worth."""
 
     def __init__(self, write_units=1e9):
         self.counts = Counter()

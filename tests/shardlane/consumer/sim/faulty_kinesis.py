@@ -1,4 +1,4 @@
-"""The local Kinesis behind a network: refusals, silence, streams that break or end early."""
+"""Adds network faults to the local Kinesis: errors, timeouts and interrupted event streams."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ENDS = ("end", "break", "silence", "truncate")
 
 
 class FaultyKinesis:
-    """One process's ``KinesisPort``."""
+    """The ``KinesisPort`` of one simulated process."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class FaultyKinesis:
         self._ledger = ledger
         self._owner = owner
         self._shard_of: dict[str, str] = {}
-        """Iterator → shard, for counting reads."""
+        """Maps each iterator to its shard, so that reads can be counted per shard."""
 
     def service_ms(self) -> float:
         return self._service_ms()
@@ -71,7 +71,7 @@ class FaultyKinesis:
             raise answer
         return answer
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     def _answer(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any] | Exception:
         try:
@@ -106,8 +106,10 @@ _no_pipe = _timed_out
 
 
 class Pipe:
-    """An open subscription. A task of the world reads it, so that a frozen machine finds what was
-    on its way; it holds a few events, as a socket does."""
+    """An open subscription, which buffers a few events as a socket does.
+
+    The task that fills the buffer belongs to no machine, so events still arrive during a freeze.
+    """
 
     def __init__(self, events: Any, link: Link) -> None:
         self._events = events
@@ -146,9 +148,10 @@ class Pipe:
             elif not self._link.happens(self._link.weather.broken_stream):
                 fault = ""
             if fault == "silence":
-                await asyncio.Event().wait()  # half-open: it says nothing any more
+                await asyncio.Event().wait()  # The connection is half-open and stays silent.
             if fault == "truncate":
-                event = None  # half a frame and a clean end: the event is lost without an error
+                # The stream ends within a frame, so the event is lost without an error.
+                event = None
             if fault == "break":
                 await self._queue.put(KinesisUnreachable("the connection was cut"))
                 return

@@ -1,4 +1,4 @@
-"""The parking lot that all machines share, behind a network."""
+"""Adds network faults to the parking lot that all machines share."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOT_OF = "orders-app"
 
 
 class Lot(MemoryParkingStore):
-    """Knows the lease table, as a transaction on both does, and tells the ledger."""
+    """Checks lease ownership as a transaction would, and reports parked records to the ledger."""
 
     def __init__(self, leases: MemoryLeaseTable, ledger: Ledger) -> None:
         super().__init__(owns=self._owns_lease)
@@ -58,7 +58,7 @@ class Lot(MemoryParkingStore):
 
 
 class FaultyLot:
-    """One machine's way to the lot: a call is lost on its way there, or on its way back."""
+    """One machine's connection to the lot, which can lose a request or its response."""
 
     blocking = False
 

@@ -1,4 +1,4 @@
-"""The lease table behind a network: requests and answers get lost, or come late."""
+"""Adds network faults to the lease table: throttling, delays, and lost requests or responses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TIMEOUT_S = 1.0
 
 
 class FaultyStore:
-    """One machine's way to the table that all machines share."""
+    """One machine's connection to the lease table that all machines share."""
 
     is_shared = True
 

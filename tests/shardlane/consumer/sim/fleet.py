@@ -1,4 +1,4 @@
-"""One machine of the fleet: it runs the real subscription, may crash, freeze, and start again."""
+"""Simulates a machine that runs a real subscription and can crash, freeze and restart."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from tests.shardlane.consumer.sim.liveness import Liveness
 from tests.shardlane.consumer.sim.network import CALM, Link, Sky
 from tests.shardlane.consumer.sim.seeded_loop import MACHINE, SeededLoop
 
-_redrive.HOLD_S = 40.0  # of virtual time, which a crashed machine's keys have to wait
+_redrive.HOLD_S = 40.0  # A crashed machine's keys stay held for this long, in virtual time.
 STREAM = "orders"
 CONSUMER = "app"
 
 
 @dataclass(slots=True)
 class Services:
-    """What all machines share."""
+    """The services and simulation state that all machines share."""
 
     model: Kinesis
     table: MemoryLeaseTable
@@ -52,11 +52,11 @@ class Services:
     lot: Lot
     items: LeaseItems = field(default_factory=LeaseItems)
     call_s: float = 0.0
-    """The shortest time that a handler call now takes."""
+    """The current minimum duration of a handler call."""
 
 
 class Trouble:
-    """What a record's handler does, by its number: the same on every machine and attempt."""
+    """Derives a record's handler duration and failures from the seed and the record's number."""
 
     def __init__(self, seed: int, setting: Setting) -> None:
         self._seed = seed
@@ -69,12 +69,15 @@ class Trouble:
         if random.random() >= self._setting.slow:
             return random.choice([0.0, random.uniform(0, 0.03)])
         if self._setting.handler_timeout_s and number in self._were_slow:
-            return 0.0  # Otherwise it would never be handled.
+            return 0.0  # A record that timed out on every attempt would never be handled.
         self._were_slow.add(number)
         return random.choice([2.0, 4.0, 4.0, 14.0])
 
     def fails(self, number: int) -> bool:
-        """Whether this attempt fails; the first one to three of some records do."""
+        """Return whether this attempt fails.
+
+        Some records fail their first one to three attempts.
+        """
         random = Random(f"{self._seed}/fails/{number}")
         if random.random() >= self._setting.failing:
             return False
@@ -86,7 +89,7 @@ class Trouble:
 
 
 class SimulatedMachine:
-    """Runs one incarnation after the other."""
+    """Runs one worker process at a time. Each start creates a new process with a new owner ID."""
 
     def __init__(self, name: str, seed: int, setting: Setting, services: Services) -> None:
         self.name = name
@@ -130,7 +133,7 @@ class SimulatedMachine:
             self._task.add_done_callback(lambda _: watching.cancel())
 
     def crash(self) -> None:
-        """Everything stops where it is, for ever; what is on its way still arrives."""
+        """Freeze the process permanently. Requests that it has already sent still arrive."""
         if self._task is None or self._task.done():
             return
         self._services.loop.freeze(self._owner)
@@ -190,13 +193,13 @@ class SimulatedMachine:
             await asyncio.wait([self._task])
 
     def bury(self) -> None:
-        """At the end of the world: what crashed may be cleaned up."""
+        """Unfreeze every process and cancel the crashed ones, after the simulation has ended."""
         for number in range(1, self._incarnation + 1):
             self._services.loop.thaw(f"shardlane/{self.name}/{number}")
         for task in self.crashed:
             task.cancel()
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     def _is_disturbed(self) -> bool:
         return self._services.sky.weather is not CALM or any(x.is_cut for x in self._links)
@@ -208,7 +211,8 @@ class SimulatedMachine:
         kinesis_link = Link(services.sky, Random(f"{purpose}/kinesis"))
         lot_link = Link(services.sky, Random(f"{purpose}/lot"))
         self._links = [store_link, kinesis_link, lot_link]
-        # A hold on a parked key is compared with another's clock: those differ by seconds.
+        # A hold's expiry is compared with other machines' clocks, so histories that park use only
+        # 1% of the clock skew.
         owner, skew_ms = (
             self._owner,
             setting.skew_s.get(self.name, 0) * (10 if setting.parks else 1_000),
@@ -256,7 +260,7 @@ class SimulatedMachine:
         except HandlerTimeout:
             self._services.ledger.noted(f"{self.name} timed out")
             return None
-        except Exception as error:  # nothing in a history justifies it
+        except Exception as error:  # No simulated fault should make the run raise another error.
             self._services.ledger.breach(f"{self.name} died: {error!r}")
             return None
         self.endings.append(ending)
@@ -278,7 +282,7 @@ class SimulatedMachine:
         self._settled(number)
 
     async def _handle_batch(self, running: set[str], records: Sequence[Record]) -> None:
-        """``running`` has the keys in the other calls of this incarnation."""
+        """Handle a batch. ``running`` contains the keys in this process's other running calls."""
         numbers, keys = [self._started(x) for x in records], {x.order_key for x in records}
         if keys & running:
             self._services.ledger.fail(f"{self.name} has {keys & running} in two running calls")
@@ -303,7 +307,11 @@ class SimulatedMachine:
         await asyncio.sleep(takes_s)
 
     def _accept_part(self, records: Sequence[Record]) -> None:
-        """Without ``unique_keys``, the worker must repeat what follows a key's rejected record."""
+        """Accept some records, and raise ``PartialFailure`` for those that are rejected.
+
+        Without ``unique_keys``, the records after a key's rejected record are skipped without being
+        reported, so the worker must repeat them.
+        """
         errors, rejected = {}, set()
         for index, record in enumerate(records):
             number = int(record.data)
@@ -324,7 +332,7 @@ class SimulatedMachine:
         assert isinstance(record, HeldRecord)
         number = int(record.data)
         self._check_memory()
-        if record.fence:  # a redriven record is under no lease, but under a hold on its key
+        if record.fence:  # A redriven record has no fence, because a hold protects it instead.
             self._liveness.note_start(record)
             ledger = self._services.ledger
             ledger.started(self.name, self._owner, number, record.shard_id, record.fence)
@@ -337,7 +345,7 @@ class SimulatedMachine:
         self._services.ledger.settled(self.name, number)
 
     def _check_budgets(self, subscription: Subscription) -> None:
-        """Each counter equals what it counts."""
+        """Check the channel's counters against its contents, and check the read-ahead limit."""
         run = subscription._run
         self._channels[subscription] = run.channel
         shards = [each.reading for each in run._coordinator.shards.values()]
@@ -352,7 +360,8 @@ class SimulatedMachine:
         if usage | expected != usage:
             self._services.ledger.breach(f"{self.name} counts {usage} but holds {expected}")
         displaced_bytes = sum(_size(x) for each in shards for x in each.displaced)
-        is_bounded = not self._setting.fan_out  # Fan-out may exceed it by one event per shard.
+        # Fan-out may exceed the read-ahead limit by one event per shard.
+        is_bounded = not self._setting.fan_out
         if is_bounded and usage["backlog_bytes"] - displaced_bytes > Bounds().read_ahead_bytes:
             self._services.ledger.breach(f"{self.name} has read too far ahead: {usage}")
         for shard in shards:
@@ -361,7 +370,7 @@ class SimulatedMachine:
                 self._services.ledger.breach(f"{self.name} miscounts {shard.shard_id}")
 
     def _check_empty(self, subscription: Subscription) -> None:
-        """After a stop, nothing is counted except the handlers that the stop interrupted."""
+        """Check that a stopped channel counts only the calls that the stop interrupted."""
         if subscription in self._channels:
             usage = self._channels[subscription].usage()
             if usage["keys_aside"] <= usage["running"]:
@@ -403,12 +412,12 @@ def _mend(links: Sequence[Link]) -> None:
 
 
 async def _redrive_quietly(subscription: Subscription, keys: Sequence[str]) -> None:
-    """It may have ended meanwhile, and the lot may not answer."""
+    """Redrive the keys, and ignore the error if the run has ended or the lot is unavailable."""
     with contextlib.suppress(ConsumerError, StoreUnavailable):
         await subscription.redrive(keys)
 
 
 async def _seek_quietly(subscription: Subscription) -> None:
-    """A seek of a subscription that does not run yet, or any more, is no matter."""
+    """Seek to the oldest record, and ignore the error if the subscription is not running."""
     with contextlib.suppress(ConsumerError):
         await subscription.seek(Position.horizon())

@@ -1,4 +1,4 @@
-"""What happens to a fleet of consumers, as data: drawn from a seed, printed, and made shorter."""
+"""Generates histories from seeds. A history is a fleet's settings and a list of timed events."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ Start = Literal["horizon", "latest", "timestamp"]
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One thing that happens at ``at_s``; ``for_s`` is how long it lasts.
+    """An event that begins at ``at_s`` and lasts for ``for_s``.
 
-    From a ``speed`` event on, every call takes at least ``for_s``. ``hot`` is a burst of one key.
+    After a ``speed`` event, every call takes at least ``for_s``. ``hot`` is a burst of one key.
     """
 
     at_s: float
@@ -33,7 +33,7 @@ class Event:
     machine: str = ""
     for_s: float = 0.0
     number: int = 0
-    """Which shard is split or merged, how many records a burst has, what a storm breaks."""
+    """The shard index of a split or merge, the record count of a burst, or a key of ``STORMS``."""
     size_bytes: int = 0
     """The size to which the records of a burst are padded."""
 
@@ -50,7 +50,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """How the fleet is set up."""
+    """The configuration of the stream, the workers and their handler."""
 
     machines: tuple[str, ...] = MACHINES
     shards: int = 2
@@ -66,29 +66,29 @@ class Setting:
     batch_workers: int = 1
     batch_size: int = 7
     channel_records: int | None = 64
-    """None is the default channel, which grows."""
+    """The channel's capacity. None selects the default channel, which grows."""
     unsettled_records: int = 10_000
     failing: float = 0.08
-    """Share of records whose handler fails a few times."""
+    """The share of records whose handler fails a few times."""
     slow: float = 0.03
-    """Share of records whose handler takes seconds; a few of them longer than a lease lives."""
+    """The share of records whose handler takes seconds. Some of these calls outlast a lease."""
     aggregated: float = 0.1
-    """Share of puts that are aggregates of three records of one key."""
+    """The share of puts that are aggregates of three records of one key."""
     parks: bool = False
-    """Whether what fails twice is parked, and its key with it; else it is tried until it works."""
+    """Whether a record is parked after two failures. Otherwise it is retried until it succeeds."""
     conflicts: bool = False
     """Whether parking transactions take time, and conflict with other requests to their lease."""
     partial: bool = False
     """Whether a batch handler names its failed records with ``PartialFailure``."""
     unique_keys: bool = False
     handler_timeout_s: float | None = None
-    """A timeout ends the run, and its call continues."""
+    """If a call exceeds this timeout, the run ends but the call continues."""
     checks_liveness: bool = False
-    """The checks have timers, which would change the ``basic`` histories."""
+    """Whether ``Liveness`` watches each run. Its timers would change the ``basic`` histories."""
     is_large: bool = False
     """Whether writes have no quota, and the fleet must end with even loads."""
     skew_s: dict[str, float] = field(default_factory=dict)
-    """What a machine's wall clock is off by."""
+    """The offset of each machine's wall clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class History:
     setting: Setting
     events: tuple[Event, ...]
     active_s: float = 45.0
-    """From then on nothing breaks any more, and what is left has to be finished."""
+    """The time at which faults stop. The fleet must then finish the remaining records."""
 
     def __str__(self) -> str:
         lines = [f"seed {self.seed}", f"  {self.setting}", *(f"  {each}" for each in self.events)]
@@ -105,7 +105,10 @@ class History:
 
 
 def basic(seed: int) -> History:
-    """Regression tests name these histories by seed, so new features belong in ``drawn``."""
+    """Return a history with crashes, freezes, network faults and resharding.
+
+    Regression tests name these histories by seed, so new features belong in ``drawn``.
+    """
     random = Random(f"{seed}/history")
     parks = Random(f"{seed}/parks").random() < 0.4
     setting = _setting(random, parks=parks)
@@ -119,7 +122,7 @@ def basic(seed: int) -> History:
 
 
 def drawn(seed: int) -> History:
-    """A basic history that may also have concurrent batches, partial failures and timeouts."""
+    """Return a basic history that may add concurrent batches, partial failures and timeouts."""
     history = basic(seed)
     setting, events = replace(history.setting, checks_liveness=True), list(history.events)
     options = Random(f"{seed}/options")
@@ -148,7 +151,7 @@ def drawn(seed: int) -> History:
 
 
 def busy(seed: int) -> History:
-    """A backlog of few keys on a calm network, with a handler whose speed changes."""
+    """Return a history with a backlog of few keys, a changing handler speed and no faults."""
     random = Random(f"{seed}/busy")
     plan: Plan = random.choice(["keyed", "batches"] * 4 + ["pool", "loop"])
     workers = random.choice([3, 8, 8])
@@ -184,7 +187,10 @@ def busy(seed: int) -> History:
 
 
 def large_fleet(seed: int, scale: int = 1) -> History:
-    """Workers start one after another on a backlog of records that grow, and some of them fail."""
+    """Return a history in which workers join a fleet that has a backlog of large records.
+
+    Some workers stop or crash, and then restart.
+    """
     random = Random(f"{seed}/fleet")
     machines = tuple(f"m{number + 1}" for number in range(3 + scale))
     setting = Setting(

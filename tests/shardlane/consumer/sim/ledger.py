@@ -1,5 +1,7 @@
-"""The checker: what was written, what handlers did, what the lease table says, and whether all of
-that keeps the delivery contract. It looks at the world from outside; no consumer sees it."""
+"""Checks the stream's records, handler calls and lease writes against the delivery contract.
+
+The ledger only observes the simulation. The consumers under test cannot read it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ Verb = Literal["create", "write", "take", "hand_off", "delete"]
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """A write to the lease table, and who sent it."""
+    """A write to the lease table. ``me`` is the worker that sent it."""
 
     verb: Verb
     shard_id: str
@@ -35,7 +37,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """A record as the stream has it."""
+    """A user record and its position in the stream."""
 
     number: int
     key: str
@@ -46,8 +48,10 @@ class Put:
 
 
 class Ledger(ledger.Ledger):
-    """Told of every event as it happens, and checks then and there. The first breach is kept in
-    ``first_breach``, with what led to it in ``trace``."""
+    """Checks each event as soon as the simulation reports it.
+
+    ``first_breach`` describes the first violation, and ``trace`` contains the most recent events.
+    """
 
     def __init__(self, now_s: Callable[[], float], *, keeps_order: bool) -> None:
         super().__init__()
@@ -60,9 +64,12 @@ class Ledger(ledger.Ledger):
         self.puts: dict[int, Put] = {}
         self._by_shard: dict[str, list[Put]] = defaultdict(list)
         self._parked: set[int] = set()
-        """In the lot: nothing later of the key may start before somebody has redriven them."""
+        """The records in the lot.
+
+        Later records of their keys must wait until these are redriven.
+        """
         self._done_since_seek: dict[str, set[int]] = defaultdict(set)
-        """By shard, handled or parked: a seek asks for everything again."""
+        """Each shard's handled or parked records. A seek clears them, because it replays all."""
         self._handled_since_seek: dict[str, set[int]] = defaultdict(set)
         self._done_of_shard: dict[str, int] = defaultdict(int)
         self._had_row: set[str] = set()
@@ -73,7 +80,7 @@ class Ledger(ledger.Ledger):
             lambda: deque(maxlen=READS_PER_S + 1)
         )
         self._from_ms: dict[str, int] = {}
-        """Shard → what was written to it before this need not be delivered."""
+        """Each shard's start time. Records that arrived earlier need not be delivered."""
         self.duplicates = 0
         self.parkings = 0
 
@@ -85,14 +92,16 @@ class Ledger(ledger.Ledger):
         self._by_shard[put.shard_id].append(put)
 
     def is_wanted(self, put: Put) -> bool:
-        """Whether it has to be delivered: it was written after the shard's first start. As long
-        as the shard has no lease, it counts."""
+        """Return whether the record must be delivered, because it follows the shard's start time.
+
+        Every record must be delivered while the shard has no lease.
+        """
         return put.arrival_ms >= self._from_ms.get(put.shard_id, 0)
 
     # --- handlers ---------------------------------------------------------------------------
 
     def started(self, machine: str, owner: str, number: int, shard_id: str, fence: int) -> None:
-        """A handler call begins: the lease must be its owner's, by this very tenure."""
+        """Check that a call starts under its worker's lease, and with the latest fence."""
         self._note(f"{machine} starts {number} ({self.puts[number].key}, {shard_id}) under {fence}")
         row = self.rows.get(shard_id)
         if row is None or not row.held_by(owner) or fence != self._fences[shard_id]:
@@ -102,7 +111,7 @@ class Ledger(ledger.Ledger):
             )
 
     def reached(self, machine: str, number: int) -> None:
-        """The handler comes to a record: nothing of its key before it may be open."""
+        """Check that the key's earlier records are done, or count the record as a duplicate."""
         if number in self.effects:
             self.duplicates += 1
         elif self._keeps_order and not self.may_be_passed(number):
@@ -113,7 +122,7 @@ class Ledger(ledger.Ledger):
         return not self.is_wanted(self.puts[number])
 
     def settled(self, machine: str, number: int, how: str = "handled") -> None:
-        """Handled or dropped."""
+        """Note that a record was handled or dropped."""
         self._note(f"{machine} {how} {number}")
         self._handled_since_seek[self.puts[number].shard_id].add(number)
         self.effects[number] += 1
@@ -121,14 +130,14 @@ class Ledger(ledger.Ledger):
         self._done_since_seek[self.puts[number].shard_id].add(number)
 
     def parked(self, number: int) -> None:
-        """It is in the lot: a checkpoint may pass it, but it has yet to be handled."""
+        """Note that a record was parked. A checkpoint may pass it, but it must still be handled."""
         self._note(f"parked {number}")
         self._parked.add(number)
         self.parkings += 1
         self._done_since_seek[self.puts[number].shard_id].add(number)
 
     def noted(self, line: str) -> None:
-        """Anything else that helps to understand a breach."""
+        """Add a line to the trace that explains a breach."""
         self._note(line)
 
     # --- the lease table --------------------------------------------------------------------
@@ -152,7 +161,8 @@ class Ledger(ledger.Ledger):
         if row.shard_id in self._had_row:
             self.breach(f"{row.shard_id} got a second lease: {row}")
         self._had_row.add(row.shard_id)
-        # A child cannot begin later than its parent did: that would leave out what came between.
+        # A child shard must not start later than its parents, or the records in between would be
+        # skipped.
         begins = [0 if row.start_ms is None else row.start_ms]
         begins += [self._from_ms[parent] for parent in row.parents if parent in self._from_ms]
         self._from_ms[row.shard_id] = min(begins)
@@ -190,7 +200,7 @@ class Ledger(ledger.Ledger):
             self._checkpoints_s[what.shard_id] = sent_s
 
     def _unsettled(self, shard_id: str, row: Lease) -> Put | None:
-        """A wanted record that the checkpoint has passed and that nobody has settled."""
+        """Return the first required record that the checkpoint has passed but is not settled."""
         puts, done = self._by_shard[shard_id], self._done_since_seek[shard_id]
         at = self._done_of_shard[shard_id]
         while at < len(puts) and (puts[at].number in done or not self.is_wanted(puts[at])):
@@ -208,15 +218,17 @@ class Ledger(ledger.Ledger):
     # --- reading and memory -----------------------------------------------------------------
 
     def read(self, owner: str, shard_id: str) -> None:
-        """A GetRecords call goes out. A process that starts right after another one of the same
-        machine cannot know when that read, so each has its own count."""
+        """Check the rate of GetRecords calls.
+
+        Each process has its own count, because it cannot know when its predecessor last read.
+        """
         times = self._reads[owner, shard_id]
         times.append(self._now_s())
         if len(times) > READS_PER_S and times[-1] - times[0] < 1 - _ROUNDING_S:
             self.breach(f"{owner} read {shard_id} {len(times)} times within a second: {times}")
 
     def held(self, machine: str, *, depth: int, most_depth: int, unsettled: int, most: int) -> None:
-        """What a machine has in memory."""
+        """Check the number of records in a machine's memory against the limits."""
         if depth > most_depth:
             self.breach(f"{machine} has {depth} deliveries in the channel, of {most_depth}")
         if unsettled > most:
@@ -225,7 +237,8 @@ class Ledger(ledger.Ledger):
     # --- the end ----------------------------------------------------------------------------
 
     def undelivered(self) -> list[Put]:
-        # One that is redriven while a seek reads it again is handled once: its row goes then.
+        # A record that is redriven while a seek reads it again is handled only once, because the
+        # redrive deletes it from the lot.
         return [
             put
             for put in self.puts.values()
@@ -234,10 +247,10 @@ class Ledger(ledger.Ledger):
         ]
 
     def close(self) -> None:
-        """The world is taken apart from here on: what happens is no matter."""
+        """Ignore all further breaches, because the simulation is shutting down."""
         self._closed = True
 
-    # --- inside -----------------------------------------------------------------------------
+    # --- helpers ----------------------------------------------------------------------------
 
     def _note(self, line: str) -> None:
         self.trace.append(f"{self._now_s():8.3f}  {line}")
@@ -257,4 +270,4 @@ def _brief(row: Lease | None) -> str:
 
 
 def _nobody() -> None:
-    """Nobody waits."""
+    """Do nothing. This is the default for ``on_breach``."""

@@ -10,14 +10,14 @@ from shardlane.consumer.channel.batches import BatchChannel
 
 DRAINED_WITHIN_S = 25.0
 LONGEST_CALL_S = 5.0
-"""After a longer call or a network fault, a drain gets its time again."""
+"""A longer call or a network fault restarts the time limit of a drain."""
 READ_WITHIN_S = 30.0
-"""A shard without records waits no longer than this for the budget that other shards use."""
+"""The longest time that a shard without records may wait for read-ahead budget."""
 _INTERVAL_S = 1.0
 
 
 class Liveness:
-    """Watches one run from its machine, so it is frozen whenever the run is."""
+    """Watches one run. It runs on the same machine, so it is frozen whenever the run is."""
 
     def __init__(self, name, subscription, breach, is_disturbed):
         self._name, self._subscription = name, subscription
@@ -68,7 +68,7 @@ class Liveness:
         return [each.reading for each in coordinator.shards.values()] if coordinator else []
 
     def _next_key(self, shard):
-        """Return the key of the shard's next record, unless the shard itself is the obstacle."""
+        """Return the key of the shard's next record, or None if an earlier one is in progress."""
         for each in chain(shard.arrived, shard.backlog):
             state = getattr(each, "state", "waiting")
             if state == "waiting":
@@ -95,7 +95,7 @@ class Liveness:
                 self._breach(f"{self._name} has not read {shard.shard_id} since {since_s:.1f} s")
 
     async def _check_idle_workers(self, channel):
-        """Admit whatever the limits allow, without waking a worker. That must not reveal work."""
+        """Check that no worker is idle while the limits allow a record to start."""
         if channel.stopped or not (channel._idle or getattr(channel, "_collectors", None)):
             return
         if channel._idle and self._starts_s[1] - self._starts_s[0] < 0.001:

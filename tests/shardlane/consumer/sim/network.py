@@ -1,4 +1,4 @@
-"""What lies between a machine and a service: delays, losses, and cuts."""
+"""Simulates delays, lost messages and outages between a machine and a service."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from typing import TypeVar
 T = TypeVar("T")
 
 WORLD_CONTEXT = Context()
-"""For what a frozen or crashed machine cannot hold up: messages that are on their way."""
+"""The context of messages in transit, which continue while a machine is frozen or has crashed."""
 
 
 @dataclass(slots=True)
 class Weather:
-    """Chances of a fault, for every message of every machine."""
+    """The probability of each network fault, which applies to every message of every machine."""
 
     lost_request: float = 0.0
     lost_answer: float = 0.0
     late_request: float = 0.0
     refused: float = 0.0
-    """An error of the service's: throttled, or an internal failure."""
+    """The probability that the service returns an error, such as a throttle."""
     broken_stream: float = 0.0
-    """For each event of a subscription."""
+    """The probability, for each event, that a subscription breaks or ends early."""
 
 
 CALM = Weather()
@@ -37,15 +37,17 @@ STORMS = {
 
 
 class Sky:
-    """The weather now; the world sets it."""
+    """Shares the current fault probabilities among all links. ``World`` sets them."""
 
     def __init__(self) -> None:
         self.weather = CALM
 
 
 class Link:
-    """One machine's connection to one service. Draws from a generator of its own, so that one
-    more message here changes nothing elsewhere."""
+    """One machine's connection to one service.
+
+    Each link has its own random generator, so an extra message does not affect other links.
+    """
 
     def __init__(self, sky: Sky, random: Random) -> None:
         self._sky = sky
@@ -57,12 +59,14 @@ class Link:
         return self._sky.weather
 
     def happens(self, chance: float) -> bool:
-        """Draws always, so that the same call draws the same number in any weather."""
+        """Draw a number even if ``chance`` is zero, so that later draws do not depend on it."""
         return self.random.random() < chance
 
     async def ask(self, effect: Callable[[], T], timed_out: Callable[[], T], wait_s: float) -> T:
-        """Has ``effect`` happen at the service, if the request arrives, and returns what it
-        returned, if the answer does; else what ``timed_out`` returns, after ``wait_s``."""
+        """Send a request that runs ``effect`` at the service, and return its result.
+
+        If no response arrives within ``wait_s``, return the result of ``timed_out`` instead.
+        """
         loop = asyncio.get_running_loop()
         reply: asyncio.Future[T] = loop.create_future()
         there_s, back_s = self.random.uniform(0.001, 0.02), self.random.uniform(0.001, 0.02)

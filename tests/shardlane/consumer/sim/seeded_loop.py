@@ -1,5 +1,7 @@
-"""A virtual-time loop on which several machines run: each can be frozen, and whose turn it is
-among those that are ready is drawn from a seed."""
+"""Runs several machines on one virtual-time event loop.
+
+Each machine can be frozen. A seed determines which of the ready machines runs next.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ from shardlane_lab.virtual_time import VirtualTimeLoop
 T = TypeVar("T")
 
 WORLD = ""
-"""The machine that everything else runs on: the services, the network, the checks."""
+"""The pseudo-machine that runs the services, the network and the checks."""
 MACHINE: ContextVar[str] = ContextVar("machine", default=WORLD)
-"""Which machine a callback runs on; tasks hand it on to what they start."""
+"""The machine on which a callback runs. Tasks and callbacks inherit it from their creator."""
 
 
 def _nothing() -> None:
@@ -26,8 +28,10 @@ def _nothing() -> None:
 
 
 class _Ready:
-    """What asyncio's loop needs of its queue of ready callbacks: first in, first out for each
-    machine, but between machines by lot."""
+    """Replaces asyncio's queue of ready callbacks.
+
+    Each machine's callbacks run in order, but the next machine is chosen at random.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, random: Random) -> None:
         self._random = random
@@ -50,7 +54,7 @@ class _Ready:
 
     def popleft(self) -> asyncio.Handle:
         if not self._count:
-            return self._idle  # a machine was frozen within this step
+            return self._idle  # A machine was frozen during this iteration of the loop.
         queues = self._queues
         machine = next(iter(queues))
         if len(queues) > 1:
@@ -87,8 +91,10 @@ class _Ready:
 
 
 class SeededLoop(VirtualTimeLoop):
-    """``freeze`` stops a machine between two callbacks: time goes on without it, as for a
-    process that is stopped, or a virtual machine that is moved."""
+    """An event loop whose ``freeze`` suspends a machine between two callbacks.
+
+    Time continues to pass, as it does for a stopped process or a migrating virtual machine.
+    """
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -103,10 +109,10 @@ class SeededLoop(VirtualTimeLoop):
 
 
 def run_seeded(main: Coroutine[Any, Any, T], seed: int) -> T:
-    """Runs ``main`` to its end, and cancels what it leaves behind.
+    """Run ``main`` to completion, and cancel the tasks that remain.
 
-    Without the garbage collector: it finalizes what earlier runs left, at moments that no seed
-    knows of.
+    The garbage collector is disabled, because it would finalize the objects of earlier runs at
+    times that do not depend on the seed.
     """
     gc.disable()
     try:

@@ -1,5 +1,7 @@
-"""``python -m tests.shardlane.consumer.sim.soak``: many histories, on all cores, until one breaks
-the contract."""
+"""Runs worker histories on all cores until one violates the delivery contract.
+
+Run it with ``python -m tests.shardlane.consumer.sim.soak``.
+"""
 
 from __future__ import annotations
 

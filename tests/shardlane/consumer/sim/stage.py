@@ -1,5 +1,4 @@
-"""One stream, one table and a few real subscriptions in virtual time, for scenarios that a test
-tells step by step."""
+"""Provides a stream, a lease table and real subscriptions in virtual time for scripted tests."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ T = TypeVar("T")
 
 STREAM = "orders"
 Meddle = Callable[[str, Mapping[str, Any]], None]
-"""Sees a call before it goes out, and may raise what the service would."""
+"""A hook that runs before each Kinesis call. It can raise an error to simulate a failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ class Seen:
 
 
 class Port(InProcessPort):
-    """Counts calls, and lets a test meddle with them."""
+    """Counts Kinesis calls, and lets a test intercept them or change their responses."""
 
     def __init__(self, model: Kinesis) -> None:
         super().__init__(InProcessKinesis(model, wall_ms), wall_ms)
@@ -64,11 +63,11 @@ class Port(InProcessPort):
         self.times: list[tuple[str, float]] = []
         self.meddle: Meddle = _leave
         self.most_records = 10_000
-        """In one answer of GetRecords."""
+        """The maximum number of records in a GetRecords response."""
         self.page_size: int | None = None
-        """Of ListShards."""
+        """The maximum number of shards in a ListShards response."""
         self.listing: Callable[[dict[str, Any]], dict[str, Any]] = dict
-        """Changes the answers of ListShards."""
+        """Transforms each ListShards response."""
         self._opened: Counter[str] = Counter()
         self.events: Callable[[EventSource], EventSource] = _as_it_is
 
@@ -85,7 +84,7 @@ class Port(InProcessPort):
         return self.listing(dict(answer)) if operation == "ListShards" else answer
 
     def opened(self, shard_id: str) -> int:
-        """How often an iterator of the shard was asked for."""
+        """Return the number of GetShardIterator calls for the shard."""
         return self._opened[shard_id]
 
     async def subscribe(self, request: Mapping[str, Any]) -> Any:
@@ -99,7 +98,7 @@ class Port(InProcessPort):
 
 
 class SharedMemoryStore(MemoryLeaseStore):
-    """For several subscriptions of one process, which stand for several processes."""
+    """A lease store for several subscriptions in one process, which simulate separate workers."""
 
     @property
     def is_shared(self) -> bool:
@@ -110,7 +109,7 @@ class SharedMemoryStore(MemoryLeaseStore):
         return await super().open(stream)
 
     def owns(self, check: OwnerCheck) -> bool:
-        """For a parking store in memory: what a transaction on both tables checks."""
+        """Check lease ownership for a memory parking store, as a DynamoDB transaction would."""
         row = next(iter(self._tables.values())).rows.get(check["shard_id"])
         return row is not None and row.held_by(check["me"])
 
@@ -122,7 +121,7 @@ class SharedTable(MemoryLeaseTable):
 
 class Stage:
     def __init__(self, shards: int | None, limits: Limits | None) -> None:
-        """Without ``shards`` the stream is on demand, has four, and takes records without keys."""
+        """If ``shards`` is None, create an on-demand stream that accepts records without keys."""
         self.model = Kinesis(limits=limits)
         self.port = Port(self.model)
         self.store: LeaseStore = SharedMemoryStore()
@@ -141,7 +140,7 @@ class Stage:
         return self.model.call(operation, {"StreamName": STREAM, **request}, wall_ms())
 
     def put(self, data: str, key: str | None = "k", hash_key: int | None = None) -> str:
-        """Returns the sequence number."""
+        """Put a record and return its sequence number."""
         names = {} if key is None else {"PartitionKey": key}
         if hash_key is not None:
             names["ExplicitHashKey"] = str(hash_key)
@@ -174,7 +173,7 @@ class Stage:
         report_to: StatsSink | None = None,
         **settings: Any,
     ) -> Subscription:
-        """Starts one that notes what it sees, and then calls ``handler``."""
+        """Start a subscription that adds each record to ``seen`` and then calls ``handler``."""
         name = next(self._names)
         subscription = Subscription(
             STREAM,
@@ -208,7 +207,7 @@ class Stage:
         bounds: Bounds | None = None,
         **settings: Any,
     ) -> Subscription:
-        """Starts one that calls ``handler`` with batches, and notes nothing."""
+        """Start a subscription that calls ``handler`` with batches. It does not fill ``seen``."""
         subscription = Subscription(
             STREAM,
             leases=self.store,
@@ -229,7 +228,7 @@ class Stage:
         self._runs.append((subscription, asyncio.create_task(run)))
 
     async def ended(self, subscription: Subscription) -> RunResult:
-        """Waits for the end of its run."""
+        """Wait for the subscription's run to end, and return its result."""
         return await next(task for each, task in self._runs if each is subscription)
 
     async def stop(self, subscription: Subscription) -> RunResult:
@@ -237,7 +236,7 @@ class Stage:
         return await self.ended(subscription)
 
     async def kill(self, subscription: Subscription) -> None:
-        """Ends it as a crash would: it writes no last checkpoint and releases nothing."""
+        """End the run as a crash would, without a final checkpoint or a release of its leases."""
         if (run := subscription._run) is not None:
             run._leave = lambda coordinator: run._workers.stop(1)
         await self.cancel(subscription)
@@ -257,7 +256,7 @@ class Stage:
         return [each.data for each in self.seen]
 
     async def until(self, count: int, within_s: float = 60.0) -> None:
-        """Waits until so many handler calls have begun."""
+        """Wait until ``count`` handler calls have started."""
         async with asyncio.timeout(within_s):
             while len(self.seen) < count:  # noqa: ASYNC110 - virtual time: it costs nothing
                 await asyncio.sleep(0.01)
@@ -292,7 +291,7 @@ def play(
     shards: int | None = 1,
     limits: Limits | None = None,
 ) -> T:
-    """Plays a scene in virtual time, and stops what it leaves running."""
+    """Run ``scene`` in virtual time, and then stop the subscriptions that are still running."""
 
     async def main() -> T:
         async with _staged(shards, limits) as stage:
@@ -312,7 +311,7 @@ async def _staged(shards: int | None, limits: Limits | None) -> AsyncIterator[St
 
 
 def _leave(operation: str, request: Mapping[str, Any]) -> None:
-    """Nobody meddles."""
+    """Do nothing. This is the default for ``Port.meddle``."""
 
 
 def _as_it_is(source: EventSource) -> EventSource:

@@ -1,4 +1,4 @@
-"""A history, played: the stream, the table, the machines, the checker, on one virtual clock."""
+"""Runs a history against a stream, a lease table, the machines and the ledger in virtual time."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from tests.shardlane.consumer.sim.network import CALM, STORMS, Sky
 from tests.shardlane.consumer.sim.seeded_loop import SeededLoop, run_seeded
 
 PROGRESS_WITHIN_S = 240.0
-"""Of virtual time: once nothing breaks any more, a record is settled at least this often (a single
-one may take 14 s, and be interrupted a few times; who dies may hold a parked key for 80 s)."""
+"""After the faults stop, a record must be settled at least this often, in virtual time.
+
+One call can take 14 s and be interrupted several times, and a crashed machine's hold on a parked
+key must expire first.
+"""
 STOPPED_WITHIN_S = 60.0
 EVEN_WITHIN_S = 60
 CREATED_MS = int(EPOCH_MS)
@@ -33,7 +36,7 @@ CREATED_MS = int(EPOCH_MS)
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a history ended. ``breach`` is None if the contract was kept."""
+    """The result of a history. ``breach`` is None if the delivery contract was met."""
 
     breach: str | None
     trace: tuple[str, ...]
@@ -90,7 +93,7 @@ class World:
         await self._end(story, broken, redriving)
         return self._result()
 
-    # --- the story --------------------------------------------------------------------------
+    # --- the history's events ---------------------------------------------------------------
 
     async def _story(self) -> None:
         producing = asyncio.create_task(self._produce())
@@ -105,7 +108,7 @@ class World:
         await self._stop_all()
 
     async def _redrive(self) -> None:
-        """Somebody asks one machine or the other to try everything again that is parked."""
+        """Ask a random machine to redrive all parked keys, every 1 to 10 seconds."""
         random = Random(f"{self._history.seed}/redrive")
         while True:
             await asyncio.sleep(random.uniform(1.0, 10.0))
@@ -149,7 +152,7 @@ class World:
         self._loop.call_later(event.for_s, calm)
 
     async def _heal(self) -> None:
-        """Nothing breaks any more; somebody is there to do the work."""
+        """Stop all faults, keep a machine running, and wait until every record is handled."""
         self._sky.weather, self._services.call_s = CALM, 0.0
         # A record can time out once on each machine, and its key is then held again.
         machines = self._setting.machines
@@ -177,7 +180,7 @@ class World:
         self._ledger.breach(f"the loads are still {loads} of {held.total()} shards")
 
     async def _stop_all(self) -> None:
-        """A stop ends in time, and leaves no lease behind."""
+        """Stop all machines, and check that they finish in time."""
         for machine in self._machines.values():
             machine.stop()
         try:
@@ -237,7 +240,7 @@ class World:
         try:
             answer = self._call("PutRecord", PartitionKey=key, Data=data)
         except ServiceError:
-            return  # a write limit: a producer's matter
+            return  # The write was throttled, so the record is not in the stream.
         self._numbers += inner
         for sub, number in enumerate(numbers):
             place = (answer["ShardId"], int(answer["SequenceNumber"]), sub)

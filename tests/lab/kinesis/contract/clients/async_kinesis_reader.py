@@ -1,7 +1,6 @@
-"""Reads a stream with async-kinesis until it has seen so many records: run in the virtual
-environment of the contract clients, as ``async_kinesis_reader.py ENDPOINT STREAM COUNT``.
+"""Reads COUNT records with async-kinesis, and prints their data in order, one per line.
 
-Prints the records' data, one a line, in the order in which they came.
+Run ``async_kinesis_reader.py ENDPOINT STREAM COUNT`` in the contract clients' virtual environment.
 """
 
 from __future__ import annotations

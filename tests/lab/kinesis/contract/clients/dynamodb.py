@@ -1,4 +1,4 @@
-"""moto's DynamoDB in a process of its own: prints its port, and runs until its input is closed."""
+"""Runs moto's DynamoDB server, prints its port, and stops when standard input is closed."""
 
 from __future__ import annotations
 
