@@ -27,53 +27,57 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - All pages: contents.md
-  - Getting started:
-      - Installation: getting-started/installation.md
+  - Before production:
       - From handler to production: getting-started/lambda.md
-      - Worker quick start: getting-started/worker.md
-      - Deploy this repository's app: getting-started/deploy.md
-  - Concepts:
       - What happens to a failing record: concepts/parking.md
-      - Production checklist: getting-started/checklist.md
       - Delivery guarantees: concepts/delivery-guarantees.md
-      - Choosing a consumer: concepts/choosing-a-consumer.md
-      - Glossary: concepts/glossary.md
-  - Guides:
-      - Lambda processor: guides/lambda.md
-      - Lambda timeouts: guides/timeouts.md
-      - AWS CDK: guides/cdk.md
-      - SAM and Terraform: guides/sam-and-terraform.md
-      - Long-running worker: guides/worker.md
-      - Writing records: guides/producer.md
-      - Testing handlers: guides/testing.md
-      - Linting mappings: guides/lint.md
-  - Migration:
-      - From Powertools: migration/powertools.md
-      - From the KCL: migration/kcl.md
-  - Operations:
-      - Stuck shards: operations/stuck-shards.md
-      - Redriving records: operations/redriving.md
-      - Changing a consumer: operations/changing-a-consumer.md
-      - Alarm runbooks: operations/runbooks.md
-      - Large streams: operations/large-streams.md
-      - Costs: operations/costs.md
+      - Production checklist: getting-started/checklist.md
+  - Tasks:
+      - Set up:
+          - Installation: getting-started/installation.md
+          - Migrate from Powertools: migration/powertools.md
+          - AWS CDK: guides/cdk.md
+          - TypeScript, SAM and Terraform: guides/sam-and-terraform.md
+          - Deploy this repository's app: getting-started/deploy.md
+      - Write and test:
+          - Lambda processor: guides/lambda.md
+          - Lambda timeouts: guides/timeouts.md
+          - Testing handlers: guides/testing.md
+          - Running an app locally: lab/local-stack.md
+          - Linting mappings: guides/lint.md
+      - Operate:
+          - Alarm runbooks: operations/runbooks.md
+          - Redriving records: operations/redriving.md
+          - Stuck shards: operations/stuck-shards.md
+          - Leave, move or replay: operations/changing-a-consumer.md
+          - Large streams: operations/large-streams.md
+          - Costs: operations/costs.md
+      - Upgrade:
+          - Upgrading: upgrading.md
+          - From 0.1 or 0.2: migration/four-stack-app.md
+          - Changelog: changelog.md
   - Reference:
-      - Python API: reference/python-api.md
-      - CDK API: reference/cdk-api.md
-      - Command line: reference/cli.md
-      - Settings: reference/settings.md
-      - Template and module: reference/template.md
-      - Worker behavior: reference/worker.md
-      - pytest fixtures: reference/fixtures.md
-      - Processor behavior: reference/lambda-processor.md
       - Failure rules: reference/failures.md
+      - Processor behavior: reference/lambda-processor.md
+      - Settings: reference/settings.md
       - Metrics: reference/metrics.md
       - IAM permissions: reference/iam.md
       - Limitations: reference/limitations.md
-  - Project:
+      - Glossary: concepts/glossary.md
+      - Python API: reference/python-api.md
+      - CDK API: reference/cdk-api.md
+      - Command line: reference/cli.md
+  - The worker:
+      - Worker quick start: getting-started/worker.md
+      - Long-running worker: guides/worker.md
+      - Operating a worker: operations/worker.md
+      - Worker behavior: reference/worker.md
+      - Migrate from the KCL: migration/kcl.md
+      - Writing records: guides/producer.md
+  - Lab and internals:
       - Lab:
+          - Choosing a consumer: concepts/choosing-a-consumer.md
           - Local Kinesis: lab/local-kinesis.md
-          - Running an app locally: lab/local-stack.md
           - Experiments: lab/experiments.md
           - Planner: lab/planner.md
           - Verifying a deployment: lab/deploying.md
@@ -88,8 +92,4 @@ nav:
           - Lambda recovery: development/lambda-recovery.md
           - Worker recovery: development/worker-recovery.md
           - Design decisions: development/decisions.md
-      - Upgrading:
-          - From 0.3 or later: upgrading.md
-          - From 0.1 or 0.2: migration/four-stack-app.md
-      - Changelog: changelog.md
-      - Contributing: contributing.md
+          - Contributing: contributing.md

@@ -7,7 +7,10 @@ from aws_cdk import Aws
 from .metrics import Watched
 
 RUNBOOKS = "docs/operations/runbooks.md"
-"""The page of shardlane's manual that has a section for each alarm."""
+"""The page of shardlane's manual that has a section for each alarm, except for ``WORKER_ALARMS``."""
+WORKER_RUNBOOKS = "docs/operations/worker.md"
+WORKER_ALARMS = ("silent", "late", "stalled", "gaps", "checkpoint-age", "held-up")
+"""The alarms that a Lambda consumer does not have."""
 MAX_RETENTION_HOURS = 8_760
 
 
@@ -18,9 +21,8 @@ def in_region(command: str) -> str:
 
 def next_steps(section: str, command: str, *, counts_events: bool) -> str:
     caveat = "This alarm counts events, so OK does not mean repaired. " if counts_events else ""
-    return (
-        f"{caveat}First command: {in_region(command)}. Runbook: {RUNBOOKS}#{section} in shardlane."
-    )
+    page = WORKER_RUNBOOKS if section in WORKER_ALARMS else RUNBOOKS
+    return f"{caveat}First command: {in_region(command)}. Runbook: {page}#{section} in shardlane."
 
 
 def consumer_commands(watched: Watched, retention_hours: int) -> dict[str, str]:
@@ -59,10 +61,7 @@ def worker_commands(
     *, stream_name: str, retention_hours: int, application: str, table: str, log_group: str
 ) -> dict[str, str]:
     return {
-        **dict.fromkeys(
-            ("silent", "late", "stalled", "gaps", "checkpoint-age", "held-up"),
-            f"aws logs tail {log_group} --since 1h",
-        ),
+        **dict.fromkeys(WORKER_ALARMS, f"aws logs tail {log_group} --since 1h"),
         **dict.fromkeys(
             ("parked", "parked-age", "resting"),
             f"shardlane parked --table {table} --consumer {application}",

@@ -207,7 +207,8 @@ def test_stage_is_one_stack_without_exports(before: CloudAssembly) -> None:
 
 
 def test_the_docs_say_of_each_setting_what_changing_it_does() -> None:
-    page = (ROOT / "docs/reference/settings.md").read_text("utf-8")
+    pages = ("docs/reference/settings.md", "docs/operations/worker.md")
+    page = "".join((ROOT / each).read_text("utf-8") for each in pages)
     rows = dict(re.findall(r"^\| `([a-z0-9_.]+)` \|.*\| ([^|]+) \|$", page, re.MULTILINE))
     expected = {path.removeprefix("standard."): each for path, each in CHANGES.items()}
     expected = {path: each for path, each in expected.items() if not path.startswith("efo.")}

@@ -191,7 +191,8 @@ def test_the_dashboard_name_includes_the_region(dev):
 
 
 def test_the_iam_reference_lists_every_granted_action(distinct, otherwise):
-    page = (ROOT / "docs/reference/iam.md").read_text("utf-8")
+    pages = ("docs/reference/iam.md", "docs/reference/worker.md")
+    page = "".join((ROOT / each).read_text("utf-8") for each in pages)
     policies = str([each.of_type("AWS::IAM::Policy") for each in (distinct, otherwise)])
     actions = set(re.findall(r"'((?:kinesis|dynamodb|s3|sqs|kms):\w+)'", policies))
     assert len(actions) > 20

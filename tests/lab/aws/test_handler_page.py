@@ -9,7 +9,7 @@ from pathlib import Path
 from shardlane_lab.aws.mapping_config import MappingConfig, Undocumented
 from shardlane_lab.aws.trial import MappingTrial, TrialSettings
 
-PAGE = (Path(__file__).parents[3] / "docs/reference/fixtures.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/guides/testing.md").read_text(encoding="utf-8")
 
 
 def test_page_lists_every_undocumented_switch_with_its_default() -> None:

@@ -24,7 +24,10 @@ from tests.shardlane.consumer.processes.embedded_worker import running
 # botocore's client for STS, and boto3's default session, never close their connections.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
-IAM_PAGE = Path(__file__).parents[4] / "docs/reference/iam.md"
+IAM_PAGES = [
+    Path(__file__).parents[4] / page
+    for page in ("docs/reference/iam.md", "docs/reference/worker.md")
+]
 ENDS, LOGGED, UNUSED = "ends the run", "is logged", "is not needed"
 OUTCOMES = {
     ("stream", "kinesis:DescribeStreamSummary"): ENDS,
@@ -90,8 +93,8 @@ def consume(stream, *options):
 
 
 def test_outcomes_cover_the_iam_page():
-    sections = IAM_PAGE.read_text().split("\n## ")
-    rows = [x for x in sections if x.startswith(("Worker", "Parking lot"))]
+    sections = "".join(page.read_text("utf-8") for page in IAM_PAGES).split("\n## ")
+    rows = [x for x in sections if x.startswith(("Permissions", "Parking lot"))]
     listed = {
         (line.split()[1].lower() if action.startswith("dynamodb") else "stream", action)
         for line in "\n".join(rows).splitlines()
