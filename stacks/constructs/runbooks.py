@@ -7,7 +7,7 @@ from aws_cdk import Aws
 from .metrics import Watched
 
 RUNBOOKS = "docs/operations/runbooks.md"
-"""The page of shardlane's manual that has a section for each alarm, except for ``WORKER_ALARMS``."""
+"""The page of the manual that has a section for each alarm, except for ``WORKER_ALARMS``."""
 WORKER_RUNBOOKS = "docs/operations/worker.md"
 WORKER_ALARMS = ("silent", "late", "stalled", "gaps", "checkpoint-age", "held-up")
 """The alarms that a Lambda consumer does not have."""
