@@ -18,7 +18,7 @@ from shardlane_cli.common.files import InputError
 from shardlane_cli.main import parser
 from shardlane_cli.redrive.journal import Journal
 from shardlane_cli.redrive.on_failure import resend
-from tests.cli.redrive.test_on_failure import BATCH, NUMBERS, Function
+from tests.cli.redrive.failed_batch import BATCH, NUMBERS, Function
 from tests.shardlane.parking.lots import ALICE, BUCKET, CONSUMER, TABLE, parked, parked_key
 from tests.shardlane.parking.released_code import STORED, load_table
 from tests.support.releases import RELEASES, checkout

@@ -17,7 +17,7 @@ from shardlane_cli.common.text import shell_command
 from shardlane_cli.main import main
 from shardlane_cli.peek import described
 from shardlane_cli.redrive.on_failure import messages_in, records_of
-from tests.cli.redrive.test_on_failure import MESSAGE
+from tests.cli.redrive.failed_batch import MESSAGE
 from tests.support.entries import entry, sequence
 from tests.support.packed import packed
 

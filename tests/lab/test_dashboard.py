@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,14 +17,10 @@ from shardlane_lab.aws.services import LocalAws
 from shardlane_lab.cli.experiments import play
 from shardlane_lab.cli.main import main
 from shardlane_lab.dashboard import (
-    Alarm,
-    Dashboard,
     Metric,
     Recorded,
     drawn_lines,
     local_metrics,
-    parse_alarm,
-    parse_widgets,
     read_dashboard,
     run_metrics,
     write_dashboard,
@@ -37,51 +32,14 @@ from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.metric import Datum, dimensions, per_minute
 from shardlane_lab.report.figures import figures
 from tests.lab.aws.synthesized_app import SynthesizedApp
+from tests.lab.dashboard_builders import AGE, MOST, START_MS, alarm, dashboard, graph, recorded
+from tests.lab.report.html_outline import Outline
 from tests.lab.report.seeded_run import seeded_run
-from tests.lab.report.test_reports import Outline
-
-START_MS = 1_780_000_000_000.0
-AGE = ["Own", "Age", "label", "x"]
-MOST = {"stat": "Maximum", "period": 60, "label": "age", "id": "m1"}
 
 
 def metric(stat: str = "Sum", period_s: int = 60, name: str = "Age") -> Metric:
     where = dimensions(label="x")
     return Metric(namespace="Own", name=name, dimensions=where, stat=stat, period_s=period_s)
-
-
-def recorded(*by_minute: Sequence[float]) -> Recorded:
-    data = [
-        Datum("Own", "Age", dimensions(label="x"), value, START_MS + minute * 60_000)
-        for minute, values in enumerate(by_minute)
-        for value in values
-    ]
-    return Recorded(rows=per_minute(data, START_MS), start_ms=START_MS, minutes=len(by_minute))
-
-
-def dashboard(*widgets: dict[str, Any], alarms: tuple[Alarm, ...] = ()) -> Dashboard:
-    return Dashboard(
-        name="by-hand", widgets=parse_widgets(json.dumps({"widgets": widgets})), alarms=alarms
-    )
-
-
-def graph(*metrics: Sequence[Any], **place: Any) -> dict[str, Any]:
-    return {"type": "metric", **place, "properties": {"title": "A graph", "metrics": metrics}}
-
-
-def alarm(threshold: float = 100, **rule: Any) -> Alarm:
-    properties: dict[str, Any] = {
-        "MetricName": "Age",
-        "Namespace": "Own",
-        "Dimensions": [{"Name": "label", "Value": "x"}],
-        "Statistic": "Maximum",
-        "Period": 60,
-        "Threshold": threshold,
-        "ComparisonOperator": "GreaterThanThreshold",
-        "EvaluationPeriods": 3,
-        "DatapointsToAlarm": 2,
-    }
-    return parse_alarm("late", properties | rule)
 
 
 AT_LEAST, LESS = "GreaterThanOrEqualToThreshold", "LessThanThreshold"

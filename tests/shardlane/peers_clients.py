@@ -19,7 +19,7 @@ from clickhouse_driver.errors import ErrorCodes, ServerException
 from confluent_kafka.error import ValueSerializationError
 
 from shardlane import FailurePolicy
-from tests.shardlane.test_outage import (
+from tests.shardlane.client_failures import (
     GRPC_DETAILS,
     HOST,
     cases,

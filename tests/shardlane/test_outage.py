@@ -8,11 +8,8 @@ import asyncio
 import contextlib
 import json
 import smtplib
-import socket
-import socketserver
 import sqlite3
 import struct
-import threading
 import urllib.error
 import urllib.request
 from types import FunctionType, SimpleNamespace
@@ -28,77 +25,18 @@ import requests
 import sqlalchemy
 import tenacity
 import urllib3
-from aws_lambda_powertools.utilities.batch import process_partial_response
 from botocore.config import Config
 
 from shardlane import (
     BadRecord,
     FailurePolicy,
-    KeyedBatchProcessor,
     Outage,
-    ParkingLot,
     SettingsError,
     failure_policy,
 )
-from shardlane.parking.stores import MemoryParkingStore
-from tests.support.entries import entry
-
-HOST = "127.0.0.1"
-
-
-def process(call, on_failure, records=1):
-    processor = KeyedBatchProcessor(on_failure=on_failure)
-    event = {"Records": [entry(number, f"key-{number % 5}") for number in range(records)]}
-    process_partial_response(event, lambda record: call(), processor)
-    return processor.outcome
-
-
-def waits(call, mentions="", **options):
-    """Return True if the shard waits for the failed call, or False if the record is parked."""
-    lot = ParkingLot(consumer="test", store=MemoryParkingStore())
-    park = FailurePolicy.park(lot, attempts=1, **options)
-    outcome = process(call, {Outage: FailurePolicy.stop(), Exception: park})
-    assert outcome.unsettled + outcome.parked == 1
-    assert mentions in outcome.first_failures[0].reason
-    return outcome.unsettled == 1
-
-
-def raising(error, cause=None):
-    def call():
-        raise error from cause
-
-    return call
-
-
-@contextlib.contextmanager
-def stub(*replies, greeting=b""):
-    """Serve one reply per request, then close the connection. Yields the port."""
-
-    def serve(connection, address, server):
-        connection.sendall(greeting)
-        for reply in replies:
-            if connection.recv(65_536):
-                connection.sendall(reply)
-
-    with socketserver.TCPServer((HOST, 0), serve) as server:
-        threading.Thread(target=server.serve_forever, args=(0.005,)).start()
-        try:
-            yield server.server_address[1]
-        finally:
-            server.shutdown()
-
-
-@pytest.fixture
-def reserved():
-    """A bound socket, which refuses connections until it listens."""
-    with socket.socket() as bound:
-        bound.bind((HOST, 0))
-        yield bound
-
-
-@pytest.fixture(autouse=True)
-def no_proxy(monkeypatch):
-    monkeypatch.setenv("no_proxy", "*")
+from tests.shardlane.client_failures import GRPC_DETAILS, HOST, cases, process, raising, stub, waits
+from tests.shardlane.client_failures import no_proxy as no_proxy
+from tests.shardlane.client_failures import reserved as reserved
 
 
 def use_requests(port, timeout=30):
@@ -194,10 +132,6 @@ def test_outages_are_classified_by_http_status(use, status):
         )
 
 
-def cases(outages, bad_records):
-    return [(each, each in outages) for each in (*outages, *bad_records)]
-
-
 @pytest.mark.parametrize("use", [use_pymysql, use_sqlalchemy])
 @pytest.mark.parametrize(
     ("number", "outage"), cases([1040, 1053, 1205, 1213, 1290], [1054, 1062, 1292, 1364, 4025])
@@ -291,16 +225,6 @@ def test_outages_are_classified_by_the_reply_in_an_aiosmtplib_error(code, outage
     refused = error_of("aiosmtplib.errors", "SMTPResponseException", code=code)
     everyone = error_of("aiosmtplib.errors", "SMTPRecipientsRefused", recipients=[refused])
     assert waits(raising(refused)) == waits(raising(everyone)) == outage
-
-
-GRPC_DETAILS = cases(
-    ["Quota exceeded for requests per minute"],
-    [
-        "Received message larger than max (5000000 vs. 4194304)",
-        "gRPC message exceeds maximum size 4194304: 5000000",
-        "Received message exceeds the maximum configured message size.",
-    ],
-)
 
 
 @pytest.mark.parametrize(("details", "outage"), GRPC_DETAILS)

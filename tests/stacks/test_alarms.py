@@ -9,7 +9,7 @@ import pytest
 from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
 from tests.stacks.cloud_assembly import CloudAssembly, metrics_of, recorded
-from tests.stacks.test_printed_commands import resolver_of
+from tests.stacks.resolved_templates import resolver_of
 
 ALARM = "AWS::CloudWatch::Alarm"
 # Dimensions under which the services publish (Lambda Developer Guide, "Types of metrics for Lambda

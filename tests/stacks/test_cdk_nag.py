@@ -7,7 +7,7 @@ from aws_cdk import App, Stack, Validations, aws_iam, aws_kinesis, aws_kms, aws_
 from cdk_nag import AwsSolutionsChecks
 
 from stacks import constructs as ours
-from tests.stacks.test_construct_checks import imported, new_function
+from tests.stacks.construct_helpers import imported, new_function
 from tools.template.reference_app import FAN_OUT_ARN, STREAM_ARN
 
 pytestmark = pytest.mark.long("it runs a linter on synthesized templates")

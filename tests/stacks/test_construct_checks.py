@@ -13,7 +13,6 @@ from aws_cdk import (
     Stack,
     aws_cloudwatch_actions,
     aws_ec2,
-    aws_iam,
     aws_kinesis,
     aws_kms,
     aws_lambda,
@@ -32,27 +31,8 @@ from stacks.constructs import (
     ParkingLot,
 )
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
-from tools.template.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, ROLE_ARN, STREAM_ARN
-
-ALARM = "AWS::CloudWatch::Alarm"
-
-
-def new_function(stack, name="Function", **arguments):
-    return aws_lambda.Function(
-        stack,
-        name,
-        runtime=aws_lambda.Runtime.PYTHON_3_13,
-        code=aws_lambda.Code.from_inline("handler = print"),
-        handler="index.handler",
-        **{"timeout": Duration.seconds(30)} | arguments,
-    )
-
-
-def imported(stack, arn=FUNCTION_ARN, **arguments):
-    role = aws_iam.Role.from_role_arn(stack, "Role", ROLE_ARN)
-    return aws_lambda.Function.from_function_attributes(
-        stack, "Function", function_arn=arn, role=role, **arguments
-    )
+from tests.stacks.construct_helpers import ALARM, imported, new_function, warnings_of
+from tools.template.reference_app import FUNCTION_ARN, KEY_ARN, OTHER_ACCOUNT, STREAM_ARN
 
 
 def connect(function, name="Orders", consumer="billing", alarms=None, limit=None, **mapping):
@@ -187,16 +167,6 @@ def made(tmp_path_factory):
         connect(new_function(stack), alarms=AlarmProps(topic=topic))
     app.synth()
     return CloudAssembly(folder)
-
-
-def warnings_of(made, stack):
-    metadata = json.loads((made.folder / f"{stack}.metadata.json").read_text("utf-8"))
-    return [
-        each["data"]
-        for _, entries in sorted(metadata.items())
-        for each in entries
-        if each["type"] == "aws:cdk:warning" and "shardlane:" in each["data"]
-    ]
 
 
 def variables_of(stack):

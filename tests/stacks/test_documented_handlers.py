@@ -18,9 +18,9 @@ from stacks import constructs
 from stacks.synth import ROOT
 from tests.e2e.docs.blocks import blocks_of, pages
 from tests.shardlane.consumer.processes.local_services import local_services
-from tests.stacks import test_example, test_other_tools
 from tests.stacks.cloud_assembly import CloudAssembly
-from tests.stacks.test_printed_commands import resolver_of
+from tests.stacks.example_app import synthesize
+from tests.stacks.resolved_templates import SAM, deployed, load, resolver_of
 from tests.support.permissions import denied, granted, recording
 from tools.check_terraform import RECORDING
 from tools.template.reference_app import STREAM_ARN
@@ -178,14 +178,14 @@ def test_a_pages_handler_works_under_the_construct(page, quick_start, deploy):
 
 
 def cdk_environment(folder):
-    test_example.synthesize(EXAMPLE, folder)
+    synthesize(EXAMPLE, folder)
     return dict(read_assembly(folder).function("billing").environment)
 
 
 def sam_environment(_folder):
-    template = test_other_tools.load(test_other_tools.SAM)
+    template = load(SAM)
     template["Resources"]["BillingRole"] = {"Type": "AWS::IAM::Role"}  # SAM generates it.
-    resources = test_other_tools.deployed("app", template, StreamArn=STREAM_ARN)
+    resources = deployed("app", template, StreamArn=STREAM_ARN)
     return resources["Billing"]["Environment"]["Variables"]
 
 

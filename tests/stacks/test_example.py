@@ -2,7 +2,6 @@
 
 import importlib
 import json
-import runpy
 import shutil
 import subprocess
 import sys
@@ -14,9 +13,9 @@ from shardlane import is_redrive
 from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.dashboard import read_dashboard
-from stacks import constructs
 from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
+from tests.stacks.example_app import synthesize
 from tools.template.reference_app import KEY_ARN, STREAM_ARN
 
 pytestmark = pytest.mark.long("it synthesizes an app for each case")
@@ -33,18 +32,6 @@ context = types.SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000)
 with without_tables():
     print(json.dumps(billing.lambda_handler(json.load(sys.stdin), context)))
 """
-
-
-def synthesize(folder, out, **context):
-    from aws_cdk import App
-
-    with pytest.MonkeyPatch.context() as patch:
-        # An editable installation has only a copy of the constructs, which can be out of date.
-        patch.setitem(sys.modules, "shardlane_cdk", constructs)
-        app = App(outdir=str(out), context=context)
-        runpy.run_path(str(folder / "app.py"))["build"](app)
-        app.synth()
-    return CloudAssembly(out)
 
 
 @pytest.fixture(scope="module")

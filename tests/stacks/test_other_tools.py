@@ -7,26 +7,16 @@ from operator import itemgetter
 
 import pytest
 
-from shardlane_cli.lint.template import parse_document
 from shardlane_cli.main import main
-from shardlane_lab.aws.assembly import Stack
-from shardlane_lab.aws.intrinsics import Resolver
 from stacks.synth import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
-from tests.stacks.test_construct_checks import warnings_of
+from tests.stacks.construct_helpers import warnings_of
+from tests.stacks.resolved_templates import REQUIRED, SAM, TEMPLATE, deployed, load
 from tests.support.releases import RELEASES, checkout
 from tools.check_terraform import RECORDING, VARIANTS, source_digest
 from tools.template import generator
 from tools.template import reference_app as app
 
-TEMPLATE = "docs/snippet/keyed-consumer.yaml"
-SAM = "examples/sam/template.yaml"
-REQUIRED = {
-    "FunctionName": app.FUNCTION,
-    "FunctionRoleName": app.ROLE,
-    "StreamArn": app.STREAM_ARN,
-    "Consumer": app.CONSUMER,
-}
 PARAMETERS = {
     "polled": {"CreateDashboard": "true"},
     "pushed": {"CreateDashboard": "true", "StreamConsumerArn": app.FAN_OUT_ARN},
@@ -70,25 +60,6 @@ def assembly(tmp_path_factory):
 @pytest.fixture(scope="module")
 def templates(assembly):
     return assembly.templates
-
-
-def load(path, root=ROOT):
-    return parse_document((root / path).read_text("utf-8"), path)
-
-
-def deployed(name, template, **parameters):
-    """Returns the resolved properties of each resource that the parameters create."""
-    rule = f'"arn:aws:events:{app.REGION}:{app.ACCOUNT}:rule/{name}-Redrive"'
-    template = json.loads(json.dumps(template).replace('{"Fn::GetAtt": ["Redrive", "Arn"]}', rule))
-    for parameter, value in parameters.items():
-        template["Parameters"][parameter]["Default"] = value
-    stack = Stack(name=name, template=template, assets={})
-    resolver = Resolver([stack], app.REGION, app.ACCOUNT)
-    return {
-        logical_id: resolver.resolve(stack, body.get("Properties", {}))
-        for logical_id, body in stack.resources.items()
-        if resolver.exists(stack, logical_id)
-    }
 
 
 def permissions(policy):

@@ -27,8 +27,8 @@ from stacks.settings import stage_settings
 from stacks.synth import SettingsError
 from tests.e2e.docs.commands import check
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
+from tests.stacks.construct_helpers import ALARM, new_function, warnings_of
 from tests.stacks.deployment import conflicts, replaced
-from tests.stacks.test_construct_checks import ALARM, new_function, warnings_of
 from tools.template.reference_app import ACCOUNT, FOREIGN_FAN_OUT_ARN, REGION
 
 MAPPING, RULE = "AWS::Lambda::EventSourceMapping", "AWS::Events::Rule"

@@ -17,7 +17,7 @@ from shardlane.parking.redrive import redrive_event
 from tests.e2e.operations.stage import eventually
 from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess
 from tests.shardlane.consumer.processes.local_services import local_services
-from tests.stacks.test_worker import TASK, container
+from tests.stacks.worker_task import TASK, container
 from tests.support.permissions import denied, granted, needed, recording
 
 CONTEXT = SimpleNamespace(get_remaining_time_in_millis=lambda: 900_000)

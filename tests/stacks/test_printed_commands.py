@@ -8,11 +8,9 @@ import shlex
 import pytest
 
 from shardlane_cli.main import parser
-from shardlane_lab.aws.assembly import Stack
-from shardlane_lab.aws.intrinsics import Resolver
 from tests.e2e.docs.blocks import ROOT
 from tests.e2e.docs.commands import check
-from tests.stacks.test_other_tools import REQUIRED, TEMPLATE, deployed, load
+from tests.stacks.resolved_templates import REQUIRED, TEMPLATE, deployed, load, resolver_of
 from tools.check_terraform import RECORDING
 from tools.template.reference_app import ACCOUNT, FUNCTION, REGION
 
@@ -75,12 +73,6 @@ def alarm_commands(descriptions):
     for each in commands:
         check_complete(each)
     return commands
-
-
-def resolver_of(assembly):
-    ((name, template),) = assembly.templates.items()
-    stack = Stack(name=name, template=template, assets={})
-    return Resolver([stack], REGION, ACCOUNT), stack
 
 
 def test_the_alarms_of_a_stage_name_their_function_or_table(otherwise):

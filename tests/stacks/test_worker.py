@@ -13,7 +13,6 @@ from contextlib import redirect_stdout
 from dataclasses import fields, replace
 from fnmatch import fnmatchcase
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from typing import Any
 
 import pytest
 
@@ -26,8 +25,8 @@ from shardlane_lab.dashboard import Alarm, Metric, Widget, drawn_lines, read_das
 from shardlane_lab.metric import Datum
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
 from tests.stacks.conftest import OTHERWISE, Synthesized
+from tests.stacks.worker_task import TASK, container
 
-TASK = "AWS::ECS::TaskDefinition"
 STACK = "shardlane-test"
 APPLICATION = f"{STACK}-worker"
 STREAM = "order-events"
@@ -54,11 +53,6 @@ WELL = Stats(
     parking=ParkingStats(0, 0, 0),
 )
 HELD = Held(shard_id="shardId-000000000000", sequence_number="1", failures=3, since_s=0, reason="")
-
-
-def container(assembly: CloudAssembly) -> dict[str, Any]:
-    (found,) = assembly.one(TASK).properties["ContainerDefinitions"]
-    return dict(found)
 
 
 def command(assembly: CloudAssembly) -> argparse.Namespace:

@@ -2,7 +2,7 @@
 
 from shardlane_cli.lint.inspected import inspect_stream
 from tests.cli.made import STREAM_ARN
-from tests.cli.stuck.test_stuck import MAPPING, Account, facts, mapped, measured, shaped
+from tests.cli.stuck.stubbed_account import MAPPING, Account, facts, mapped, measured, shaped
 
 KEY = "arn:aws:kms:eu-west-1:123456789012:key/1234"
 CONFIGURATION = {

@@ -6,7 +6,7 @@ import pytest
 
 from shardlane_cli.lint.template import parse_document
 from shardlane_cli.main import main
-from tests.cli.lint.test_lint_templates import mapping, resource
+from tests.cli.lint.templates import mapping, resource
 from tests.lab.aws.synthesized_app import SynthesizedApp, attribute, nested_stack, ref
 
 BILLING = "BillingNestedStackBillingNestedStackResource1A2B3C4D"

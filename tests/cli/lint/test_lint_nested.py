@@ -6,7 +6,7 @@ import pytest
 
 from shardlane_cli.lint.nested import MAX_NESTED_STACKS
 from shardlane_cli.main import main
-from tests.cli.lint.test_lint_templates import INCLUDE, lint, mapping, resource
+from tests.cli.lint.templates import INCLUDE, lint, mapping, resource
 
 __all__ = ["lint"]
 

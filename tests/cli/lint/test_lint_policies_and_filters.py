@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.cli.lint.test_lint_templates import lint, mapping, resource, sam
+from tests.cli.lint.templates import lint, mapping, resource, sam
 
 __all__ = ["lint"]
 

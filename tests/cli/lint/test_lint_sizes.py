@@ -6,7 +6,7 @@ import pytest
 
 from shardlane_cli.main import main
 from tests.cli import made
-from tests.cli.lint.test_lint_templates import INCLUDE, lint, mapping, resource, sam
+from tests.cli.lint.templates import INCLUDE, lint, mapping, resource, sam
 
 __all__ = ["lint"]
 

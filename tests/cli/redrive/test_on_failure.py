@@ -16,7 +16,6 @@ from moto import mock_aws
 from moto.sqs.models import SQSBackend
 
 from shardlane.errors import ShardlaneError
-from shardlane.record import RawRecord
 from shardlane_cli.redrive.journal import Journal
 from shardlane_cli.redrive.on_failure import (
     HIDDEN_S,
@@ -30,31 +29,12 @@ from shardlane_cli.redrive.on_failure import (
     why_not_whole,
 )
 from tests.cli.made import STREAM_ARN
+from tests.cli.redrive.failed_batch import BATCH, MESSAGE, NUMBERS, Function
 from tests.shardlane.parking.table_fixtures import credentials
 from tests.support.entries import entry, sequence
 
 __all__ = ["credentials"]
 
-MESSAGE: dict[str, Any] = {
-    "requestContext": {
-        "requestId": "7a3c",
-        "functionArn": "arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
-        "condition": "RetryAttemptsExhausted",
-        "approximateInvokeCount": 4,
-    },
-    "responseContext": {"statusCode": 200, "executedVersion": "$LATEST"},
-    "version": "1.0",
-    "timestamp": "2026-11-30T08:00:00.000Z",
-    "KinesisBatchInfo": {
-        "shardId": "shardId-000000000001",
-        "startSequenceNumber": "100",
-        "endSequenceNumber": "120",
-        "approximateArrivalOfFirstRecord": "2026-11-30T07:59:00.000Z",
-        "approximateArrivalOfLastRecord": "2026-11-30T07:59:09.000Z",
-        "batchSize": 3,
-        "streamArn": STREAM_ARN,
-    },
-}
 READ = OnFailureMessage(
     function_arn="arn:aws:lambda:eu-west-1:123456789012:function:billing:live",
     condition="RetryAttemptsExhausted",
@@ -113,26 +93,6 @@ def test_text_that_is_not_a_failure_message_is_rejected(text: str, said: str) ->
 
 
 # --- sending the records of one message -------------------------------------------------------
-
-
-class Function:
-    """Fails for some sequence numbers."""
-
-    def __init__(self, *failing: str) -> None:
-        self.failing = set(failing)
-        self.sent: list[RawRecord] = []
-
-    def __call__(self, sent: RawRecord) -> str:
-        self.sent.append(sent)
-        return "bad" if sent["kinesis"]["sequenceNumber"] in self.failing else ""
-
-    @property
-    def numbers(self) -> list[str]:
-        return [each["kinesis"]["sequenceNumber"] for each in self.sent]
-
-
-BATCH = (entry(1, "alice"), entry(2, "bob"), entry(3, "alice"), entry(4, "bob"))
-NUMBERS = [each["kinesis"]["sequenceNumber"] for each in BATCH]
 
 
 def test_successful_resend_sends_every_record_labeled_as_unordered() -> None:

@@ -10,8 +10,8 @@ from shardlane.errors import ParkingError
 from shardlane.parking.editing import open_lot
 from shardlane.parking.keys import SKEW_MS, Tries
 from tests.cli.incident import FUNCTION, WORKER, bad, good, incident
+from tests.shardlane.parking.billing import without_probes
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
-from tests.shardlane.parking.redrive.test_redrive import without_probes
 
 __all__ = ["incident"]
 

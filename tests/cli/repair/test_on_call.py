@@ -2,7 +2,6 @@
 
 import base64
 import gzip
-import io
 import json
 import subprocess
 from pathlib import Path
@@ -12,6 +11,7 @@ from aws_lambda_powertools.utilities.parser.models import KinesisDataStreamModel
 
 from shardlane_cli.main import main
 from shardlane_cli.redrive import function as function_redrive
+from tests.cli.repair.helpers import prompt
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
 from tests.support.entries import sequence
 
@@ -24,18 +24,6 @@ REPLACE = ("redrive", *KEY, "--replace-first", "fixed.json")
 def incident(function, run):
     function.deliver("alice", BAD, b'{"cents": 11}')
     Path("fixed.json").write_text('{"cents": 10}')
-
-
-def prompt(monkeypatch, answer, meanwhile=lambda: None):
-    class Terminal(io.StringIO):
-        def isatty(self):
-            return True
-
-        def readline(self):
-            meanwhile()
-            return answer
-
-    monkeypatch.setattr("sys.stdin", Terminal())
 
 
 def test_the_traceback_is_shown_and_the_payload_is_not(incident, run):

@@ -23,7 +23,7 @@ from tests.cli.incident import (
     lines,
     write_lines,
 )
-from tests.cli.repair.test_on_call import prompt
+from tests.cli.repair.helpers import head, prompt
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
 
 __all__ = ["incident"]
@@ -40,10 +40,6 @@ def two(incident):
         incident.send(key, *orders)
     export_and_correct(incident)
     return incident
-
-
-def head(incident, key):
-    return incident.store.parked(CONSUMER, key_hash(key))[0]
 
 
 @pytest.mark.parametrize("command", [IMPORT, SKIP, ERASE], ids=lambda each: each[0])

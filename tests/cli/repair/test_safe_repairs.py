@@ -14,8 +14,7 @@ from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import key_hash
 from shardlane_cli.repair.differences import MAX_ROWS, Differences
 from tests.cli.incident import WORKER, bad, corrected, good, incident, lines, write_lines
-from tests.cli.repair.test_on_call import prompt
-from tests.cli.repair.test_repair import head
+from tests.cli.repair.helpers import head, prompt
 from tests.e2e.operations.runbook import runbook_commands
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 

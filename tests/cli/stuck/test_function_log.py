@@ -13,33 +13,10 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane_cli.stuck.function_log import FILTER_PATTERN, Failing, Line, logged
+from tests.cli.stuck.log_lines import REQUEST, Lines, platform
 from tests.support.entries import Context, entry, sequence
 
 SECOND_MS = 1_000
-
-
-class Lines(logging.Handler):
-    """The processor's lines as the standard logger writes them and as a JSON logger does."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.records: list[logging.LogRecord] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.records.append(record)
-
-    def as_text(self) -> list[str]:
-        return [
-            f"[WARNING]\t2026-11-30T08:00:00.000Z\t7a3c\t{r.getMessage()}" for r in self.records
-        ]
-
-    def as_json(self) -> list[str]:
-        return [
-            json.dumps(
-                {"level": "WARNING", "message": r.getMessage(), "shardlane": vars(r)["shardlane"]}
-            )
-            for r in self.records
-        ]
 
 
 @pytest.fixture
@@ -155,12 +132,7 @@ def test_unrelated_log_lines_yield_no_failing_record(text: str) -> None:
     assert logged([Line(1, text)]).failing == ()
 
 
-REQUEST = "4725a167-0000-5731-99c2-c3d0e3dfd770"
 REPORT = f"REPORT RequestId: {REQUEST}\tDuration: 3000.00 ms\tMemory Size: 128 MB"
-
-
-def platform(kind="report", **record):
-    return json.dumps({"type": f"platform.{kind}", "record": {"requestId": REQUEST, **record}})
 
 
 def filtered(texts):

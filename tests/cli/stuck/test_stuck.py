@@ -2,121 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import cache
 from typing import Any
 
-import boto3
 import pytest
-from botocore.stub import ANY, Stubber
 
 from shardlane.errors import ShardlaneError
-from shardlane_cli.common.aws import explained
 from shardlane_cli.common.mappings import mappings_of
 from shardlane_cli.stuck.advice import prospect
-from shardlane_cli.stuck.command import FactReader
-from shardlane_cli.stuck.diagnosis import Facts, Status, diagnose
+from shardlane_cli.stuck.diagnosis import Status, diagnose
 from tests.cli.made import MINUTE_MS, NOW_MS, QUEUE_ARN, SEQUENCE, STREAM_ARN
-from tests.support.stepped_clock import SteppedClock
+from tests.cli.stuck.stubbed_account import (
+    MAPPING,
+    UUID,
+    Account,
+    facts,
+    mapped,
+    measured,
+    shaped,
+)
 
-UUID = "6abd3cbd-9777-5f2a-8061-896de3fe936f"
 ARRIVED_MS = NOW_MS - 9 * MINUTE_MS
-MAPPING = {
-    "UUID": UUID,
-    "FunctionArn": "arn:aws:lambda:eu-west-1:123456789012:function:billing",
-    "EventSourceArn": STREAM_ARN,
-    "State": "Enabled",
-    "LastProcessingResult": "PROBLEM: Function call failed",
-    "MaximumRetryAttempts": -1,
-    "MaximumRecordAgeInSeconds": -1,
-    "DestinationConfig": {"OnFailure": {"Destination": QUEUE_ARN}},
-}
 RECORD = {
     "SequenceNumber": "4711",
     "PartitionKey": "bob",
     "Data": b"poison",
     "ApproximateArrivalTimestamp": datetime.fromtimestamp(ARRIVED_MS / 1000, UTC),
 }
-
-
-@cache
-def session() -> Any:
-    """One for all tests: it keeps the services' models, which take long to read."""
-    return boto3.Session("testing", "testing", region_name="eu-west-1")
-
-
-class Account:
-    """Clients with a stub each; ``add`` scripts the next answer of a service."""
-
-    def __init__(self) -> None:
-        names = ("lambda", "kinesis", "cloudwatch", "logs", "sqs")
-        self._clients = {name: session().client(name) for name in names}
-        self._stubs = {name: Stubber(client) for name, client in self._clients.items()}
-
-    def __call__(self, service: str) -> Any:
-        return self._clients[service]
-
-    def add(self, service: str, operation: str, answer: dict[str, Any], **request: Any) -> None:
-        self._stubs[service].add_response(operation, answer, request or None)
-
-    def deny(self, service: str, operation: str) -> None:
-        self._stubs[service].add_client_error(operation, "AccessDeniedException", "not you")
-
-    @contextmanager
-    def active(self) -> Iterator[None]:
-        for stub in self._stubs.values():
-            stub.activate()
-        yield
-        for stub in self._stubs.values():
-            stub.assert_no_pending_responses()
-        for client in self._clients.values():
-            client.close()
-
-
-def facts(account: Account, stream: str | None = STREAM_ARN) -> list[Facts]:
-    clients: Any = account
-    with account.active(), explained():
-        return FactReader(clients, 3_600, SteppedClock(NOW_MS / 1000)).facts(stream)
-
-
-def mapped(account: Account, *mappings: dict[str, Any]) -> None:
-    account.add("kinesis", "list_stream_consumers", {"Consumers": []}, StreamARN=STREAM_ARN)
-    answer = {"EventSourceMappings": list(mappings)}
-    account.add("lambda", "list_event_source_mappings", answer, EventSourceArn=STREAM_ARN)
-
-
-def measured(account: Account, **series: list[tuple[int, float]]) -> None:
-    """By the metric's name."""
-    results = [
-        {
-            "Id": f"m{name}",
-            "Timestamps": [datetime.fromtimestamp(at_ms / 1000, UTC) for at_ms, _ in points],
-            "Values": [value for _, value in points],
-        }
-        for name, points in series.items()
-    ]
-    request = {"MetricDataQueries": ANY, "StartTime": ANY, "EndTime": ANY}
-    account.add("cloudwatch", "get_metric_data", {"MetricDataResults": results}, **request)
-
-
-def shaped(account: Account) -> None:
-    summary = {
-        "StreamName": "order-events",
-        "StreamARN": STREAM_ARN,
-        "StreamStatus": "ACTIVE",
-        "RetentionPeriodHours": 24,
-        "StreamCreationTimestamp": datetime.fromtimestamp(0, UTC),
-        "EnhancedMonitoring": [],
-        "OpenShardCount": 1,
-    }
-    account.add(
-        "kinesis",
-        "describe_stream_summary",
-        {"StreamDescriptionSummary": summary},
-        StreamARN=STREAM_ARN,
-    )
 
 
 def found_first(account: Account, record: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from shardlane_cli.stuck.command import as_json, text
 from shardlane_cli.stuck.diagnosis import Status, diagnose
 from shardlane_cli.stuck.function_log import FILTER_PATTERN, Line, logged
 from tests.cli.made import MINUTE_MS, NOW_MS, counted, facts, failing, held, mapping, series
-from tests.cli.stuck.test_function_log import Lines, platform
+from tests.cli.stuck.log_lines import Lines, platform
 from tests.support.entries import Context, event_of, reported
 from tests.support.stepped_clock import SteppedClock
 

@@ -4,8 +4,8 @@ import time
 from pathlib import Path
 
 from shardlane_cli.main import main
+from tests.e2e.operations.billing_app import APP
 from tests.e2e.operations.runbook import billed, produce, up, write_handler
-from tests.e2e.operations.soak_process_killer import APP
 from tests.e2e.operations.stage import eventually
 
 BROKEN_RELEASE = """

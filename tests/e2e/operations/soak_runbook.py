@@ -2,6 +2,7 @@
 
 import os
 
+from tests.e2e.operations.billing_app import APP
 from tests.e2e.operations.runbook import (
     STREAM_AND_TABLE,
     VARIABLES,
@@ -10,7 +11,6 @@ from tests.e2e.operations.runbook import (
     up,
     write_handler,
 )
-from tests.e2e.operations.soak_process_killer import APP
 from tests.lab.aws.synthesized_app import SynthesizedApp
 
 KEYS = max(9, int(os.environ.get("PARKED_KEYS", "3000")))

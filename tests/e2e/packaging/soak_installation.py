@@ -10,7 +10,7 @@ import venv
 
 import pytest
 
-from tests.e2e.packaging.test_wheels import ROOT, run, wheels
+from tests.e2e.packaging.builds import ROOT, run, wheels
 from tools.install import with_pip, with_uv
 
 __all__ = ["wheels"]

@@ -6,7 +6,7 @@ import venv
 import pytest
 
 from shardlane import __version__
-from tests.e2e.packaging.test_wheels import ROOT, run
+from tests.e2e.packaging.builds import ROOT, run
 from tests.support.releases import RELEASES
 from tools.install import with_pip, with_uv
 

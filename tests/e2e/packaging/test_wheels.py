@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import email
-import os
 import subprocess
-import sys
 import textwrap
 import venv
 import zipfile
@@ -15,45 +13,11 @@ from pathlib import Path
 import pytest
 
 from shardlane import __version__
+from tests.e2e.packaging.builds import ROOT, WHEEL_OF, run
+from tests.e2e.packaging.builds import wheels as wheels
 from tools.install import with_pip, with_uv
 
-ROOT = Path(__file__).parents[3]
-WHEEL_OF = {"shardlane": ROOT, "shardlane_lab": ROOT / "lab"}
-NO_CREDENTIALS = {
-    "AWS_CONFIG_FILE": os.devnull,
-    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-    "AWS_EC2_METADATA_DISABLED": "true",
-}
-"""A new user has no profile, Region or instance role, whatever this machine has."""
-
 pytestmark = pytest.mark.long("builds both wheels and installs them with what they depend on")
-
-
-def run(*command: str | Path, folder: Path, **more: str) -> str:
-    kept = {name: os.environ[name] for name in os.environ if not name.startswith("AWS_")}
-    kept.pop("PYTHONPATH", None)
-    done = subprocess.run(
-        [str(part) for part in command],
-        cwd=folder,
-        env=kept | NO_CREDENTIALS | more,
-        capture_output=True,
-        text=True,
-        timeout=400,
-        check=False,
-    )
-    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
-
-
-@pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Both builders make a source distribution first, and build the wheel from that."""
-    folder = tmp_path_factory.mktemp("wheels")
-    uv = ("uv", "build", "--quiet", "--system-certs", "--out-dir")
-    builder = uv if find_spec("uv") else ("build", "--outdir")
-    for source in WHEEL_OF.values():
-        run(sys.executable, "-m", *builder, folder, source, folder=folder)
-    return {name: next(folder.glob(f"{name}-*.whl")) for name in WHEEL_OF}
 
 
 def made_environment(folder: Path, *what: str | Path) -> Path:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.docs.blocks import NO_ACCOUNT, ROOT, blocks_of
-from tests.e2e.packaging.test_wheels import run
+from tests.e2e.packaging.builds import run
 from tests.shardlane.consumer.processes.local_services import local_services
 
 pytestmark = pytest.mark.long("it starts the commands in new processes")

@@ -11,10 +11,10 @@ from shardlane_lab.dashboard import write_dashboard
 from shardlane_lab.experiment.record import write_run
 from shardlane_lab.report import read_figures, write_page
 from shardlane_lab.report.poison import write_poison
+from tests.lab.dashboard_builders import AGE, MOST, alarm, dashboard, graph, recorded
 from tests.lab.report.chromium_pipe import Page, Scheme, chromium_page, find_chromium
 from tests.lab.report.poison_by_hand import poison_by_hand
 from tests.lab.report.seeded_run import seeded_run
-from tests.lab.test_dashboard import AGE, MOST, alarm, dashboard, graph, recorded
 
 CHROMIUM = find_chromium()
 

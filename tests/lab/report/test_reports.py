@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -20,6 +19,7 @@ from shardlane_lab.report.plots import COLOURS
 from shardlane_lab.report.poison import poison_finding, poison_table, write_poison
 from shardlane_lab.report.poison_plots import poison_picture
 from shardlane_lab.report.text import WIDTH, short_report
+from tests.lab.report.html_outline import Outline
 from tests.lab.report.poison_by_hand import poison_by_hand
 from tests.lab.report.samples_by_hand import FAN_OUT, POLLER, STANDARD, record, sample
 from tests.lab.report.seeded_run import seeded_run
@@ -29,31 +29,6 @@ pytestmark = pytest.mark.long("it draws whole reports")
 GOLDEN = Path(__file__).with_name("report.html")
 """Without what is drawn. To write it anew after a wanted change, delete it and run this file."""
 HEADLINE = r"Median latency: \d+ ms with Lambda fan-out, [\d.]+ s with Lambda polling"
-VOID = {"meta", "link", "br", "line", "path", "use", "rect"}
-
-
-class Outline(HTMLParser):
-    """Every element with its attributes, and whether all of them were closed in order."""
-
-    def __init__(self, page: str) -> None:
-        super().__init__()
-        self.elements: list[tuple[str, dict[str, str | None]]] = []
-        self.open: list[str] = []
-        self.misplaced: list[str] = []
-        self.feed(page)
-        self.close()
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.elements.append((tag, dict(attrs)))
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.elements.append((tag, dict(attrs)))
-
-    def handle_endtag(self, tag: str) -> None:
-        if tag not in VOID and (not self.open or self.open.pop() != tag):
-            self.misplaced.append(tag)
 
 
 @pytest.fixture(scope="module")

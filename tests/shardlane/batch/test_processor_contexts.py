@@ -17,7 +17,7 @@ from aws_lambda_powertools.utilities.batch import (
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
-from tests.shardlane.consumer.handlers.test_handler_isolation import consume
+from tests.shardlane.consumer.handlers.short_run import consume
 from tests.support.entries import Context
 from tests.support.parking_function import NO_WAIT, event_from
 from tests.support.stepped_clock import SteppedClock

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ShardlaneError
+from tests.shardlane.batch.chunks import in_chunks, merged
 from tests.shardlane.batch.function import HANG, TIMEOUT, drop, hangs, rows
 from tests.support.parking_function import event_from
 
@@ -13,23 +14,6 @@ decorated_or_not = pytest.mark.parametrize("is_decorated", [True, False])
 
 def stop(lot):
     return FailurePolicy.stop()
-
-
-def merged(responses):
-    failures = [item for each in responses for item in each["batchItemFailures"]]
-    return {"batchItemFailures": sorted(failures, key=lambda item: item["itemIdentifier"])[:1]}
-
-
-def in_chunks(function, size, is_decorated=True):
-    write = function.function
-
-    def chunked(event, context):
-        entries = event["Records"]
-        chunks = [entries[at : at + size] for at in range(0, len(entries), size)]
-        return merged(write({"Records": chunk}, context) for chunk in chunks)
-
-    function.function, function.is_decorated = chunked, is_decorated
-    return function
 
 
 def with_audit(function, *, first=False):

@@ -28,6 +28,7 @@ from tests.shardlane.parking import test_operations as operations
 from tests.shardlane.parking import test_processor_parking as in_the_processor
 from tests.shardlane.parking import test_rules as rules
 from tests.shardlane.parking import test_store_contract as contract
+from tests.shardlane.parking.drivers import Driver
 from tests.shardlane.parking.dynamodb import test_dynamodb_parking as on_dynamodb
 from tests.shardlane.parking.lots import parked, parked_key
 from tests.shardlane.parking.redrive import test_recovery as recovery
@@ -376,7 +377,7 @@ def test_reads_that_are_not_consistent_are_caught(monkeypatch: pytest.MonkeyPatc
 
 # --- conditions of the processor and of the redriver ------------------------------------------
 
-INLINE = in_the_processor.Driver("inline")
+INLINE = Driver("inline")
 Removal = Callable[[pytest.MonkeyPatch], None]
 
 

@@ -13,7 +13,7 @@ from shardlane.consumer.parking.client import LotClient
 from shardlane.parking.dynamodb.store import _key_item
 from shardlane.parking.stores import MemoryParkingStore, Tries
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
-from tests.shardlane.parking.test_lot import opened
+from tests.shardlane.parking.open_lots import opened
 
 SCHEDULE_BYTES = 37
 

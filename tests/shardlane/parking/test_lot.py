@@ -4,33 +4,15 @@ from typing import Any
 
 import pytest
 
-from shardlane import ParkingLot, Record
 from shardlane.errors import StoreUnavailable
-from shardlane.parking.lot import BEHIND, LostOwnership, OpenLot, Settled
+from shardlane.parking.lot import BEHIND, LostOwnership, Settled
 from shardlane.parking.stores import MAX_TRANSACTION_BYTES, Behind, First, MemoryParkingStore
 from tests.shardlane.parking.lots import ALICE, CONSUMER
-from tests.support.entries import SHARD, sequence
+from tests.shardlane.parking.open_lots import opened, record
+from tests.support.entries import sequence
 from tests.support.faulty_store import Outage
 from tests.support.silent_store import silent_store
 from tests.support.stepped_clock import SteppedClock
-
-
-def record(position: int, key: str = "alice", data: bytes = b"{}") -> Record:
-    return Record(
-        stream="order-events",
-        shard_id=SHARD,
-        sequence_number=sequence(position),
-        partition_key=key,
-        data=data,
-        arrival_ms=1,
-    )
-
-
-def opened(
-    store: Any, clock: SteppedClock | None = None, until_s: float | None = 2_000.0, **more: Any
-) -> OpenLot:
-    lot = ParkingLot(consumer=CONSUMER, store=store)
-    return OpenLot(lot, clock=clock or SteppedClock(), until_s=until_s, draw=lambda: 0.5, **more)
 
 
 def places(store: MemoryParkingStore) -> list[str]:

@@ -8,11 +8,10 @@ from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.events import redrive_event
 from shardlane.parking.operations import iter_keys
 from shardlane.parking.stores import MemoryParkingStore
-from tests.shardlane.parking.dynamodb.test_dynamodb_parking import items
-from tests.shardlane.parking.dynamodb.test_throttled_table import Proxy
+from tests.shardlane.parking.dynamodb.table_helpers import Proxy, items
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
+from tests.shardlane.parking.open_lots import opened
 from tests.shardlane.parking.released_code import released, released_processor, released_store
-from tests.shardlane.parking.test_lot import opened
 from tests.support.entries import Context, entry, reported
 from tests.support.stepped_clock import SteppedClock
 

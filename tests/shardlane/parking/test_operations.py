@@ -13,8 +13,8 @@ from shardlane.parking.operations import (
     replace_first,
 )
 from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.parking.billing import Billing, broken, lot_with
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken, lot_with
 from tests.support.entries import entry
 from tests.support.faulty_store import hooked
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import threading
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -26,6 +25,7 @@ from shardlane import (
 from shardlane.parking.lot import BEHIND
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
+from tests.shardlane.parking.drivers import Driver
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
 from tests.support.entries import FIRST, Context, entry, event_of, reported
 from tests.support.faulty_store import Outage, hooked
@@ -50,31 +50,6 @@ class Handler:
         if self.failing[place] > 0:
             self.failing[place] -= 1
             raise self.error
-
-
-class Driver:
-    """One way of running a batch."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def run(
-        self, on_failure: Any, event: Any, handler: Callable[[Record], Any], **more: Any
-    ) -> tuple[int | None, KeyedBatchProcessor]:
-        workers = 4 if self.name == "threads" else 1
-        processor = KeyedBatchProcessor(workers=workers, on_failure=on_failure, **more)
-        call: Any = handler
-        if self.name == "event loop":
-
-            async def call(record: Record) -> None:
-                await asyncio.sleep(0)
-                handler(record)
-
-        context: Any = None if self.name == "inline" else Context()
-        response = process_partial_response(
-            event=event, record_handler=call, processor=processor, context=context
-        )
-        return reported(response), processor
 
 
 @pytest.fixture(params=["inline", "one thread", "threads", "event loop"])

@@ -11,9 +11,9 @@ from shardlane.errors import RedriveRefused
 from shardlane.parking.operations import ReplaceResult, read_payload, replace_first
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
-from tests.shardlane.parking.dynamodb.test_dynamodb_parking import items
+from tests.shardlane.parking.billing import Billing, broken, lot_with
+from tests.shardlane.parking.dynamodb.table_helpers import items
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked_key
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken, lot_with
 from tests.shardlane.parking.released_code import (
     load_table,
     released,

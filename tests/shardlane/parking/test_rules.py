@@ -6,35 +6,28 @@ from contextlib import suppress
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import Backoff, FailurePolicy, Outage, ParkingLot
+from shardlane import Backoff, FailurePolicy, Outage
 from shardlane.parking.keys import DAY_MS, Hint, Tries
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, key_hash
+from tests.shardlane.parking.billing import (
+    Billing,
+    Killed,
+    broken,
+    lot_with,
+    names,
+    parked_names,
+    raising,
+    with_policy,
+)
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken, lot_with
 from tests.support.entries import entry, reported, sequence
 from tests.support.faulty_store import hooked
 from tests.support.packed import packed
 
 
-class Killed(BaseException):
-    """The process ends here."""
-
-
-def names(count, prefix="key"):
-    return tuple(f"{prefix}-{number}" for number in range(count))
-
-
 def batch(keys, first=0):
     return {"Records": [entry(position, key) for position, key in enumerate(keys, first)]}
-
-
-def raising(error, prefix=""):
-    def handle(record):
-        if record.partition_key.startswith(prefix):
-            raise error
-
-    return handle
 
 
 def taking(billing, seconds, handler=lambda record: None):
@@ -43,16 +36,6 @@ def taking(billing, seconds, handler=lambda record: None):
         handler(record)
 
     billing.handler = handle
-
-
-def parked_names(billing):
-    return {key.key for key in billing.store.keys(CONSUMER)}
-
-
-def with_policy(policy_of, handler, store=None, **lot):
-    store = store or MemoryParkingStore()
-    policy = policy_of(ParkingLot(consumer=CONSUMER, store=store, **lot))
-    return Billing(store, handler, on_failure=policy)
 
 
 # Lookup

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.shardlane.parking.billing import Billing, broken
 from tests.shardlane.parking.lots import ALICE, CONSUMER
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken
 from tests.support.entries import CONSUMER_ARN, STREAM_ARN, entry
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from shardlane_lab.kinesis.limits import Delays, Limits
 from tests.lab.kinesis.contract.conftest import MakeService
+from tests.lab.kinesis.contract.resharding import SHARD_2, split
 from tests.lab.kinesis.contract.service import (
     SHARD_0,
     SHARD_1,
@@ -24,7 +25,6 @@ from tests.lab.kinesis.contract.service import (
     register,
     subscribe,
 )
-from tests.lab.kinesis.contract.test_kinesis_resharding import SHARD_2, split
 
 MIB = 1024 * 1024
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.lab.kinesis.contract.resharding import SHARD_2, SHARD_3, split
 from tests.lab.kinesis.contract.service import SHARD_0, SHARD_1, STREAM, Refused, Service, create
-from tests.lab.kinesis.contract.test_kinesis_resharding import SHARD_2, SHARD_3, split
 
 
 def ids(answer: dict[str, Any]) -> list[str]:

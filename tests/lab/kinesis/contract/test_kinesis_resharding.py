@@ -8,6 +8,7 @@ import pytest
 
 from shardlane_lab.kinesis.limits import Delays
 from tests.lab.kinesis.contract.conftest import MakeService
+from tests.lab.kinesis.contract.resharding import MIDDLE, SHARD_2, split
 from tests.lab.kinesis.contract.service import (
     SHARD_0,
     SHARD_1,
@@ -21,13 +22,6 @@ from tests.lab.kinesis.contract.service import (
     read,
     shards,
 )
-
-MIDDLE = str(2**127)
-SHARD_2, SHARD_3 = "shardId-000000000002", "shardId-000000000003"
-
-
-def split(service: Service, shard: str = SHARD_0, at: str = MIDDLE) -> None:
-    service.call("SplitShard", StreamName=STREAM, ShardToSplit=shard, NewStartingHashKey=at)
 
 
 def merge(service: Service, shard: str, other: str) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from shardlane import FailurePolicy
+from tests.shardlane.batch.chunks import in_chunks
 from tests.shardlane.batch.function import TIMEOUT, aggregate, drop, hangs, rows
-from tests.shardlane.batch.test_several_batches import in_chunks
 
 
 def with_slow_write(function, write_s):

@@ -14,10 +14,10 @@ from shardlane.consumer.aws.signed_calls import call_of
 from shardlane.consumer.errors import KinesisUnreachable, StreamConsumerError
 from shardlane.consumer.leases import Unknown, table_setup
 from shardlane.errors import SettingsError
+from tests.shardlane.consumer.contract.dynamodb_responses import ACTIVE, refusal, said
 from tests.shardlane.consumer.contract.http_peer import serving
 from tests.shardlane.consumer.contract.lease_tables import STREAM
-from tests.shardlane.consumer.contract.test_boto3_port import OPTIONS, served
-from tests.shardlane.consumer.contract.test_lease_table_answers import ACTIVE, refusal, said
+from tests.shardlane.consumer.contract.served_kinesis import OPTIONS, served
 
 CUT = b"HTTP/1.1 200 OK\r\n"
 NO_ITEMS = said({"Items": []})

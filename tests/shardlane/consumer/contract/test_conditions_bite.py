@@ -16,8 +16,8 @@ from shardlane.consumer.leases import Done, Lease, MemoryLeaseTable, memory
 from shardlane.consumer.leases import model as rules
 from shardlane.consumer.leases.dynamodb import DynamoDBLeaseTable
 from tests.shardlane.consumer.contract import test_lease_store_contract as contract
+from tests.shardlane.consumer.contract.lease_checks import Leases
 from tests.shardlane.consumer.contract.lease_tables import LeaseTables
-from tests.shardlane.consumer.contract.test_lease_store_contract import Leases
 
 pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
 

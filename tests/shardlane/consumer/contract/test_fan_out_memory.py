@@ -6,7 +6,7 @@ import pytest
 
 from shardlane.consumer import Boto3Kinesis, Bounds, Position, Source, Subscription, Tuning
 from shardlane_lab.kinesis.server import KinesisServer
-from tests.shardlane.consumer.contract.test_boto3_port import OPTIONS
+from tests.shardlane.consumer.contract.served_kinesis import OPTIONS
 from tests.shardlane.consumer.realtime import Stream, running, wall_ms
 
 SIZE = 1_000_000

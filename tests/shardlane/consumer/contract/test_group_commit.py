@@ -15,9 +15,9 @@ from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.lot import LostOwnership, Settled
 from shardlane.parking.stores import First
+from tests.shardlane.consumer.contract.lease_checks import taken
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER
-from tests.shardlane.consumer.contract.test_boto3_port import until
-from tests.shardlane.consumer.contract.test_owner_check import taken
+from tests.shardlane.consumer.contract.served_kinesis import until
 
 
 def record(key, number, size=1):

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TypeVar
 
 import pytest
 
@@ -21,6 +18,7 @@ from shardlane.consumer.leases import (
     LeaseTable,
     Refused,
 )
+from tests.shardlane.consumer.contract.lease_checks import Act, Leases
 from tests.shardlane.consumer.contract.lease_tables import (
     KINDS,
     ME,
@@ -31,43 +29,9 @@ from tests.shardlane.consumer.contract.lease_tables import (
     row,
 )
 
-T = TypeVar("T")
-
 FREE = Lease(shard_id="s", counter=4)
 MINE = Lease(shard_id="s", counter=4, owner=ME)
 ASKED_FOR = Lease(shard_id="s", counter=4, owner=OTHER, checkpoint_owner=ME)
-
-Act = Callable[[LeaseTable], Awaitable[Answer]]
-
-
-class Leases:
-    """One kind of store."""
-
-    def __init__(self, kind: str, tables: LeaseTables) -> None:
-        self._kind = kind
-        self._tables = tables
-
-    def on(self, before: Lease | None, act: Act) -> tuple[Answer, Lease | None]:
-        """The answer of ``act`` on a table that holds ``before``, and the row after it."""
-
-        async def run(leases: LeaseTable) -> tuple[Answer, Lease | None]:
-            if before is not None:
-                await put(leases, before)
-            return await act(leases), await row(leases)
-
-        return self.run(run)
-
-    def refuse(self, before: Lease | None, act: Act) -> None:
-        """Refused with the row as it is, and nothing has changed."""
-        answer, after = self.on(before, act)
-        assert answer == Refused(before)
-        assert after == before
-
-    def run(self, act: Callable[[LeaseTable], Awaitable[T]]) -> T:
-        async def on_empty() -> T:
-            return await act(await self._tables.empty(self._kind))
-
-        return asyncio.run(on_empty())
 
 
 @pytest.fixture(params=KINDS)

@@ -13,6 +13,7 @@ from botocore.client import BaseClient
 from shardlane.consumer.errors import LeaseTableError
 from shardlane.consumer.leases import RENEWAL, Done, Lease, LeaseTable, Refused, Unknown
 from shardlane.consumer.leases.dynamodb import DynamoDBLeaseStore
+from tests.shardlane.consumer.contract.dynamodb_responses import ACTIVE, refusal, said
 from tests.shardlane.consumer.contract.http_peer import Peer, answer, serving
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER, STREAM
 
@@ -22,8 +23,6 @@ OPTIONS: dict[str, Any] = {
     "aws_access_key_id": "local",
     "aws_secret_access_key": "local",
 }
-ACTIVE = {"Table": {"TableStatus": "ACTIVE"}}
-JSON = b"Content-Type: application/x-amz-json-1.0\r\n"
 
 Script = Callable[[Peer, dict[str, Any]], Awaitable[None]]
 
@@ -33,15 +32,6 @@ def row(shard_id: str, counter: int, owner: str | None = None) -> dict[str, Any]
     item |= {"checkpoint": {"S": "TRIM_HORIZON"}, "checkpointSubSequenceNumber": {"N": "0"}}
     item |= {"ownerSwitchesSinceCheckpoint": {"N": "0"}}
     return item | ({} if owner is None else {"leaseOwner": {"S": owner}})
-
-
-def said(told: Any, status: bytes = b"200 OK") -> bytes:
-    return answer(json.dumps(told).encode(), b"HTTP/1.1 " + status + b"\r\n" + JSON)
-
-
-def refusal(code: str, **more: Any) -> bytes:
-    kind = f"com.amazonaws.dynamodb.v20120810#{code}"
-    return said({"__type": kind, "message": "no", **more}, b"400 Bad Request")
 
 
 def options_for(direct: bool) -> dict[str, Any]:

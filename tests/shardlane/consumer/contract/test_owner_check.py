@@ -8,13 +8,8 @@ import boto3
 import pytest
 
 from shardlane.consumer.leases import Change, Done, Lease, LeaseTable
+from tests.shardlane.consumer.contract.lease_checks import taken
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER, LeaseTables, row
-
-
-async def taken(leases: LeaseTable, me: str) -> None:
-    free = Lease(shard_id="s")
-    await leases.create(free)
-    assert isinstance(await leases.take(free, me, None), Done)
 
 
 async def free(leases: LeaseTable) -> None:

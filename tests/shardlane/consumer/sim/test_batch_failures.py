@@ -10,11 +10,10 @@ import pytest
 from shardlane import FailurePolicy, Outage, PartialFailure
 from shardlane.consumer import Subscription, workers
 from shardlane.errors import SettingsError
-from tests.shardlane.consumer.sim.test_stopping import SHARD, policy_of, put
-
-
-def numbers_of(records):
-    return [int(each.data) for each in records]
+from tests.shardlane.consumer.sim.batch_sink import numbers_of
+from tests.shardlane.consumer.sim.parking_setup import policy_of
+from tests.shardlane.consumer.sim.scenario_steps import put
+from tests.support.entries import SHARD
 
 
 @pytest.mark.parametrize("policy", ["stop", "park", "drop"])

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from shardlane.parking.redrive.requests import MAX_CONCURRENT_KEYS, RedriveLot
-from tests.shardlane.consumer.sim.test_incidents import FULL, App, bad_data
-from tests.shardlane.consumer.sim.test_incidents import table_latency as table_latency
+from tests.shardlane.consumer.sim.incident_app import FULL, App, bad_data
+from tests.shardlane.consumer.sim.incident_app import table_latency as table_latency
 
 
 @pytest.fixture(autouse=True)

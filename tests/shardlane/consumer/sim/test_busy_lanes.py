@@ -10,24 +10,11 @@ from zlib import crc32
 import pytest
 
 from shardlane.consumer import Bounds, by_key, workers
+from tests.shardlane.consumer.sim.scenario_steps import put_all, timed_stop
 from tests.shardlane.consumer.sim.stage import play
-from tests.shardlane.consumer.sim.test_shutdown_scenarios import timed_stop
-from tests.support.packed import packed
 
 CALL_S = 0.05
 SMALL = Bounds(channel_records=64)
-
-
-def put_all(stage, pairs, shards):
-    """Write (key, data) pairs in aggregates, with each key in one shard."""
-    of_shard, shard_of = [[] for _ in range(shards)], {}
-    for key, data in pairs:
-        of_shard[shard_of.setdefault(key, len(shard_of) % shards)].append((str(key), data))
-    for shard, records in enumerate(of_shard):
-        hash_key = str(2**128 * shard // shards + 1)
-        for at in range(0, len(records), 500):
-            data = packed(records[at : at + 500])
-            stage.call("PutRecord", PartitionKey="all", ExplicitHashKey=hash_key, Data=data)
 
 
 def traffic(name):

@@ -8,43 +8,11 @@ import pytest
 
 from shardlane import Backoff, FailurePolicy, PartialFailure
 from shardlane.consumer import Bounds
+from tests.shardlane.consumer.sim.batch_sink import Sink, numbers_of
+from tests.shardlane.consumer.sim.parking_setup import policy_of
+from tests.shardlane.consumer.sim.scenario_steps import HIGH, put, put_all, timed_stop
 from tests.shardlane.consumer.sim.stage import play
-from tests.shardlane.consumer.sim.test_batch_failures import numbers_of
-from tests.shardlane.consumer.sim.test_busy_lanes import put_all
-from tests.shardlane.consumer.sim.test_shutdown_scenarios import timed_stop
-from tests.shardlane.consumer.sim.test_stopping import HIGH, SHARD, policy_of, put
-from tests.support.ledger import Ledger
-
-
-class Sink(Ledger):
-    """Commits a call after ``call_s``, unless ``errors_of`` raises or rejects records."""
-
-    def __init__(self, stage, keys, shards=1, call_s=lambda: 0.2):
-        super().__init__(keys)
-        self.call_s, self.errors_of = call_s, lambda numbers: {}
-        self.running, self.calls, self.most_calls = set(), 0, 0
-        put_all(stage, [(key, b"%d" % number) for number, key in enumerate(keys)], shards)
-
-    async def handle(self, records):
-        keys, numbers = {each.order_key for each in records}, numbers_of(records)
-        if keys & self.running:
-            self.breach(f"{keys & self.running} is in two running calls")
-        self.running |= keys
-        self.calls += 1
-        self.most_calls = max(self.most_calls, self.calls)
-        try:
-            await asyncio.sleep(self.call_s())
-        finally:
-            self.running -= keys
-            self.calls -= 1
-        errors, rejected = self.errors_of(numbers), set()
-        for index, number in enumerate(numbers):
-            if index in errors:
-                rejected.add(self.key_of[number])
-            elif self.key_of[number] not in rejected:
-                self.commit(number)
-        if errors:
-            raise PartialFailure(errors)
+from tests.support.entries import SHARD
 
 
 def test_16_workers_are_ten_times_as_fast_and_stop_within_three_calls():

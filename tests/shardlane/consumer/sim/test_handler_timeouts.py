@@ -14,8 +14,9 @@ from shardlane.errors import HandlerTimeout, SettingsError
 from shardlane.parking.editing import open_lot
 from shardlane.parking.operations import make_due
 from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.consumer.sim.scenario_steps import put
 from tests.shardlane.consumer.sim.stage import play
-from tests.shardlane.consumer.sim.test_stopping import SHARD, put
+from tests.support.entries import SHARD
 
 
 class Service:

@@ -10,8 +10,9 @@ from shardlane.consumer.parking.client import LotClient
 from shardlane.errors import HandlerTimeout, StoreUnavailable
 from shardlane.parking.keys import UNTRIED
 from shardlane_lab.virtual_time import wall_ms
+from tests.shardlane.consumer.sim.parking_setup import lot_with_keys
+from tests.shardlane.consumer.sim.scenario_steps import hang
 from tests.shardlane.consumer.sim.stage import play
-from tests.shardlane.consumer.sim.test_redrive_recovery import hang, lot_of
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
 from tests.support.faulty_store import hooked
 
@@ -45,7 +46,7 @@ async def test_a_pause_covers_every_key_and_then_only_those_that_hung(stage, cap
             await hang(record)
 
     caplog.set_level("WARNING", "shardlane.consumer")
-    store, policy = lot_of(stage, [parked_key("a"), parked_key("b")], reason=HUNG)
+    store, policy = lot_with_keys(stage, [parked_key("a"), parked_key("b")], reason=HUNG)
     with pytest.raises(HandlerTimeout):
         await stage.ended(start(stage, policy))
     start(stage, policy, handle)
@@ -67,7 +68,7 @@ def test_no_second_redrive_starts_while_shards_move_during_a_hung_one(flowing, m
         return function(*args, **kwargs)
 
     async def scene(stage):
-        _, policy = lot_of(stage, map(parked_key, "abcdef"), flowing=flowing)
+        _, policy = lot_with_keys(stage, map(parked_key, "abcdef"), flowing=flowing)
         for _ in range(2):
             start(stage, policy, timeout_s=1_100)
         await asyncio.sleep(80)
@@ -82,7 +83,7 @@ def test_no_second_redrive_starts_while_shards_move_during_a_hung_one(flowing, m
 
 
 async def test_the_pause_needs_no_write_after_the_timeout(stage):
-    store, policy = lot_of(stage, map(parked_key, "ab"))
+    store, policy = lot_with_keys(stage, map(parked_key, "ab"))
     first = start(stage, policy)
     await stage.until(1, 70)
     store.write_note = unavailable
@@ -95,7 +96,7 @@ async def test_the_pause_needs_no_write_after_the_timeout(stage):
 
 
 async def test_a_note_that_could_not_be_deleted_is_deleted_later(stage):
-    store, policy = lot_of(stage, [parked_key()])
+    store, policy = lot_with_keys(stage, [parked_key()])
     store.delete_note = unavailable
     start(stage, policy, None)
     await asyncio.sleep(65)
@@ -106,14 +107,16 @@ async def test_a_note_that_could_not_be_deleted_is_deleted_later(stage):
 
 
 async def test_a_backlog_drains_before_a_hung_key_is_tried(stage):
-    _, policy = lot_of(stage, [parked_key("hung", reason=HUNG, since_ms=0), parked_key()], 1_200)
+    _, policy = lot_with_keys(
+        stage, [parked_key("hung", reason=HUNG, since_ms=0), parked_key()], 1_200
+    )
     start(stage, policy, lambda record: asyncio.sleep(999 if record.order_key == "hung" else 0.1))
     await asyncio.sleep(200)
     assert [each.key for each in stage.seen] == ["alice"] * 1_200 + ["hung"]
 
 
 async def test_a_hung_key_stays_held_if_it_was_parked_without_the_key_function(stage):
-    store, policy = lot_of(stage, [parked_key()])
+    store, policy = lot_with_keys(stage, [parked_key()])
     start(stage, policy, key=lambda record: "order-1")
     await asyncio.sleep(600)
     assert remaining(store) == {"alice": (1, True)}
@@ -130,7 +133,7 @@ async def test_an_ending_run_keeps_only_the_key_whose_call_still_runs(stage, end
             finally:
                 await asyncio.sleep(8 * (record.order_key == "bob"))
 
-    store, policy = lot_of(stage, [parked_key(), parked_key("bob")], 5)
+    store, policy = lot_with_keys(stage, [parked_key(), parked_key("bob")], 5)
     subscription = start(stage, policy, handle, timeout_s, plan=workers(8, by_key))
     await stage.until(6, 70)
     async with asyncio.timeout(2 if end == "cancel" else 32):
@@ -143,7 +146,7 @@ async def test_an_ending_run_keeps_only_the_key_whose_call_still_runs(stage, end
 
 
 async def test_a_cancelled_batch_call_does_not_count_as_an_attempt(stage):
-    store, policy = lot_of(stage, map(parked_key, "ab"), 2)
+    store, policy = lot_with_keys(stage, map(parked_key, "ab"), 2)
     subscription = stage.start_batches(hang, on_failure=policy)
     await asyncio.sleep(65)
     await stage.cancel(subscription)
@@ -152,7 +155,7 @@ async def test_a_cancelled_batch_call_does_not_count_as_an_attempt(stage):
 
 
 async def test_a_cancelled_request_releases_its_key_after_the_running_call(stage):
-    store, policy = lot_of(stage, [parked_key()], 5)
+    store, policy = lot_with_keys(stage, [parked_key()], 5)
     subscription = stage.start(lambda record: asyncio.sleep(2), on_failure=policy)
     await asyncio.sleep(3)
     with pytest.raises(TimeoutError):
@@ -163,7 +166,7 @@ async def test_a_cancelled_request_releases_its_key_after_the_running_call(stage
 
 
 async def test_a_key_that_hangs_for_the_first_time_is_free_soon_after_its_call_ends(stage):
-    store, policy = lot_of(stage, [parked_key()])
+    store, policy = lot_with_keys(stage, [parked_key()])
     start(stage, policy, lambda record: asyncio.sleep(140))
     for _ in range(3):
         await asyncio.sleep(66)
@@ -179,7 +182,7 @@ async def test_a_retry_that_waited_for_a_lane_does_not_start_after_its_hold_expi
         if call == 4:
             await asyncio.sleep(900)
 
-    store, policy = lot_of(stage, map(parked_key, "abc"), 2)
+    store, policy = lot_with_keys(stage, map(parked_key, "abc"), 2)
     cut_off = hooked(store, lambda _: len(stage.seen) >= 4 and unavailable())
     lot = ParkingLot(consumer=CONSUMER, store=cut_off)
     start(stage, FailurePolicy.park(lot), handle, None, plan=workers(1, by_key))

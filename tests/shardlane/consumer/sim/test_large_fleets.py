@@ -11,8 +11,8 @@ from bench.fleet import measure, scenarios
 from shardlane.consumer import Source, by_key, errors, workers
 from shardlane.consumer.leases import model
 from shardlane_lab.virtual_time import run_virtual, wall_ms
+from tests.shardlane.consumer.sim.batch_sink import Sink
 from tests.shardlane.consumer.sim.stage import STREAM, play
-from tests.shardlane.consumer.sim.test_concurrent_batches import Sink
 from tests.shardlane.parking.released_code import released
 
 RELEASE = "566388c"

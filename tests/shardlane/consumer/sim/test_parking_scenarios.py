@@ -25,20 +25,10 @@ from shardlane.parking.stores import (
     ParkedKey,
     key_hash,
 )
+from tests.shardlane.consumer.sim.parking_setup import lot_of, park
 from tests.shardlane.consumer.sim.stage import SharedMemoryStore, SharedTable, Stage
 
 SHARD = "shardId-000000000000"
-QUICK = Backoff(first_ms=10, most_ms=100)
-
-
-def lot_of(stage: Stage, most: int = 100) -> tuple[MemoryParkingStore, ParkingLot]:
-    assert isinstance(stage.store, SharedMemoryStore)
-    store = MemoryParkingStore(owns=stage.store.owns)
-    return store, ParkingLot(consumer="app", store=store, max_parked_keys=most)
-
-
-def park(lot: ParkingLot, attempts: int = 2) -> FailurePolicy:
-    return FailurePolicy.park(lot, attempts, QUICK)
 
 
 async def fail_poison(record: Record) -> None:

@@ -5,33 +5,21 @@ from dataclasses import replace
 
 import pytest
 
-from shardlane import FailurePolicy, ParkingLot
 from shardlane.consumer import by_key, workers
 from shardlane.parking.keys import Tries
 from shardlane.parking.operations import make_due
 from shardlane.parking.redrive.hold import End
-from shardlane.parking.stores import MemoryParkingStore
 from shardlane_lab.virtual_time import wall_ms
-from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
-
-
-def lot_of(stage, keys, records=1, stream="orders", **fields):
-    """Return a store with these keys, and the policy that uses it."""
-    store = MemoryParkingStore(owns=stage.store.owns)
-    for key in keys:
-        first, *rest = (parked(n, key.key, stream=stream, data=b"%d" % n) for n in range(records))
-        store.park_first(replace(key, **fields), first)
-        store.park_behind(CONSUMER, key.key_hash, rest)
-    return store, FailurePolicy.park(ParkingLot(consumer=CONSUMER, store=store))
-
-
-async def hang(record):
-    await asyncio.Event().wait()
+from tests.shardlane.consumer.sim.parking_setup import lot_with_keys
+from tests.shardlane.consumer.sim.scenario_steps import hang
+from tests.shardlane.parking.lots import ALICE, CONSUMER, parked_key
 
 
 async def test_three_workers_share_the_probes_and_recover_in_the_minute_after_a_fix(stage):
     keys = [parked_key(f"key-{number}", tries=Tries(6)) for number in range(300)]
-    store, policy = lot_of(stage, [replace(x, tries=x.after_failure(wall_ms())) for x in keys])
+    store, policy = lot_with_keys(
+        stage, [replace(x, tries=x.after_failure(wall_ms())) for x in keys]
+    )
     is_fixed = False
 
     async def handle(record):
@@ -50,7 +38,7 @@ async def test_three_workers_share_the_probes_and_recover_in_the_minute_after_a_
 
 
 async def test_a_busy_key_is_redriven_in_full_batches(stage):
-    (store, policy), calls = lot_of(stage, [parked_key()], 1_200), []
+    (store, policy), calls = lot_with_keys(stage, [parked_key()], 1_200), []
 
     async def write(records):
         await asyncio.sleep(1)
@@ -63,7 +51,7 @@ async def test_a_busy_key_is_redriven_in_full_batches(stage):
 
 
 async def test_a_key_that_has_just_crashed_again_recovers_two_minutes_after_a_request(stage):
-    store, policy = lot_of(stage, [parked_key()], reason="ProcessCrashed: x", tries=Tries(6))
+    store, policy = lot_with_keys(stage, [parked_key()], reason="ProcessCrashed: x", tries=Tries(6))
     crashing = stage.start(hang, on_failure=policy)
     await stage.until(1, 70)
     await stage.kill(crashing)
@@ -76,7 +64,7 @@ async def test_a_key_that_has_just_crashed_again_recovers_two_minutes_after_a_re
 
 @pytest.mark.parametrize("reason", ["ProcessCrashed: x", "ValueError: x"])
 async def test_a_key_stays_held_for_as_long_as_its_call_runs(stage, reason):
-    _, policy = lot_of(stage, [parked_key()], reason=reason)
+    _, policy = lot_with_keys(stage, [parked_key()], reason=reason)
     for _ in range(2):
         stage.start(lambda record: asyncio.sleep(440), on_failure=policy)
     await asyncio.sleep(510)
@@ -85,7 +73,7 @@ async def test_a_key_stays_held_for_as_long_as_its_call_runs(stage, reason):
 
 async def test_another_streams_records_are_redriven_only_on_request(stage, caplog):
     caplog.set_level("WARNING", "shardlane.consumer")
-    store, policy = lot_of(stage, [parked_key()], 2, stream="clicks")
+    store, policy = lot_with_keys(stage, [parked_key()], 2, stream="clicks")
     subscription, before = stage.start(on_failure=policy), store.keys(CONSUMER)
     await asyncio.sleep(65)
     assert (await subscription.redrive(["alice"]))[ALICE].end is End.OTHER_STREAM

@@ -10,7 +10,8 @@ from shardlane.handling.redrive import Redrive
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.policy import Policies
 from shardlane_lab.virtual_time import wall_ms
-from tests.shardlane.consumer.sim.test_parking_scenarios import SHARD, lot_of, park
+from tests.shardlane.consumer.sim.parking_setup import lot_of, park
+from tests.support.entries import SHARD
 
 RECORDS = ["a0", "a1", "a2"]
 

@@ -13,19 +13,13 @@ from shardlane.consumer.channel.plan import by_key, workers
 from shardlane.consumer.config import Bounds
 from shardlane.consumer.errors import KinesisRefused, KinesisUnreachable
 from shardlane.consumer.shards.source import Source
-from shardlane.consumer.stats import RunResult, Undrained
+from shardlane.consumer.stats import Undrained
 from shardlane.policy import FailurePolicy
 from shardlane.record import Record
+from tests.shardlane.consumer.sim.scenario_steps import timed_stop
 from tests.shardlane.consumer.sim.stage import Stage, play
 
 SHARD = "shardId-000000000000"
-
-
-async def timed_stop(stage: Stage, subscription: Any) -> tuple[float, RunResult]:
-    loop = asyncio.get_running_loop()
-    began_s = loop.time()
-    ending = await stage.stop(subscription)
-    return loop.time() - began_s, ending
 
 
 class Silent:

@@ -8,10 +8,10 @@ import pytest
 
 from shardlane import Backoff, FailurePolicy
 from shardlane.consumer import Source, by_key, workers
+from tests.shardlane.consumer.sim.batch_sink import Sink
+from tests.shardlane.consumer.sim.parking_setup import policy_of
+from tests.shardlane.consumer.sim.scenario_steps import HIGH, timed_stop
 from tests.shardlane.consumer.sim.stage import play
-from tests.shardlane.consumer.sim.test_concurrent_batches import Sink
-from tests.shardlane.consumer.sim.test_shutdown_scenarios import timed_stop
-from tests.shardlane.consumer.sim.test_stopping import HIGH, policy_of
 
 KEYS = [0 if number % 3 else number for number in range(900)]
 PLANS = {

@@ -5,26 +5,15 @@ import asyncio
 import anyio
 import pytest
 
-from shardlane import Backoff, FailurePolicy, ParkingLot
+from shardlane import Backoff, FailurePolicy
 from shardlane.consumer import Bounds, Position, Subscription, by_key, workers
 from shardlane.consumer.leases import Unknown
-from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.consumer.sim.parking_setup import policy_of
+from tests.shardlane.consumer.sim.scenario_steps import HIGH, put, timed_stop
 from tests.shardlane.consumer.sim.stage import _tuning, play
-from tests.shardlane.consumer.sim.test_shutdown_scenarios import SHARD, timed_stop
+from tests.support.entries import SHARD
 
 OPEN = {"size": 10_000, "wait_ms": 300_000}
-HIGH = 2**128 - 1
-
-
-def put(stage, count, hash_key=None):
-    return [stage.put(str(number), f"key-{number}", hash_key) for number in range(count)]
-
-
-def policy_of(stage, name):
-    if name != "park":
-        return getattr(FailurePolicy, name)()
-    store = MemoryParkingStore(owns=stage.store.owns)
-    return FailurePolicy.park(ParkingLot(consumer="app", store=store))
 
 
 async def test_a_stop_flushes_the_open_batch(stage):

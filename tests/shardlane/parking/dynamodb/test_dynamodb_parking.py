@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from botocore.exceptions import (
-    ClientError,
     ConnectTimeoutError,
     EndpointConnectionError,
     NoCredentialsError,
@@ -21,6 +20,7 @@ from shardlane.parking.dynamodb.store import (
 )
 from shardlane.parking.lot import OpenLot, Settled
 from shardlane.parking.records import MAX_ITEM_PAYLOAD_BYTES, Parked, StoredPayload
+from tests.shardlane.parking.dynamodb.table_helpers import cancelled, client_error, items
 from tests.shardlane.parking.lots import (
     ALICE,
     BUCKET,
@@ -34,11 +34,6 @@ from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
 from tests.support.stepped_clock import SteppedClock
 
 LARGE = b"x" * (MAX_ITEM_PAYLOAD_BYTES + 1)
-
-
-def items(store: DynamoDBParkingStore) -> list[str]:
-    found = store._table.client.scan(TableName=TABLE)["Items"]
-    return sorted(each["pk"]["S"].partition("#")[0] for each in found)
 
 
 def test_only_a_large_payload_has_items_of_its_own(dynamodb: DynamoDBParkingStore) -> None:
@@ -198,19 +193,6 @@ def test_every_read_is_consistent() -> None:
     store.parked(CONSUMER, ALICE)
     store.find_keys(CONSUMER, [ALICE])
     assert [request["ConsistentRead"] for request in client.requests] == [True] * 4
-
-
-def client_error(code: str, status: int = 400, **more: Any) -> ClientError:
-    response: Any = {
-        "Error": {"Code": code, "Message": "…"},
-        "ResponseMetadata": {"HTTPStatusCode": status},
-    }
-    return ClientError(response | more, "TransactWriteItems")
-
-
-def cancelled(*codes: str) -> ClientError:
-    reasons = [{"Code": code} for code in codes]
-    return client_error("TransactionCanceledException", CancellationReasons=reasons)
 
 
 class Failing:

@@ -4,10 +4,9 @@ import pytest
 
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
-from tests.shardlane.parking.dynamodb.test_dynamodb_parking import client_error, items
-from tests.shardlane.parking.dynamodb.test_throttled_table import Proxy
+from tests.shardlane.parking.dynamodb.table_helpers import Proxy, client_error, items
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked
-from tests.shardlane.parking.test_lot import opened, record
+from tests.shardlane.parking.open_lots import opened, record
 from tests.support.faulty_store import hooked
 
 LARGE = b"a" * 400_000

@@ -14,7 +14,7 @@ from shardlane.errors import StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.support.certificates import reuse_root_certificates
 from shardlane_lab.kinesis.server import made_tls
-from tests.shardlane.parking.dynamodb.test_table_requests import Handler
+from tests.shardlane.parking.dynamodb.scripted_http import Handler
 from tests.shardlane.parking.lots import CONSUMER, TABLE
 
 

@@ -1,10 +1,9 @@
 """The real DynamoDB client against a loopback server: deadlines, credentials and connections."""
 
 import asyncio
-import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
 from types import SimpleNamespace
 
 import pytest
@@ -19,26 +18,10 @@ from shardlane.consumer.threads import DaemonPool
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.retries import StoreRetries
+from tests.shardlane.parking.dynamodb.scripted_http import Handler
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
-from tests.shardlane.parking.test_lot import opened
+from tests.shardlane.parking.open_lots import opened
 from tests.support.stepped_clock import SteppedClock
-
-
-class Handler(BaseHTTPRequestHandler):
-    def do_POST(self):
-        size = int(self.headers["Content-Length"])
-        if len(body := self.rfile.read(size)) < size:
-            return
-        self.server.requests.append(json.loads(body))
-        status, response = self.server.respond()
-        self.send_response(status)
-        if isinstance(response, bytes):
-            self.send_header("Content-Length", str(len(response)))
-        self.end_headers()
-        self.wfile.write(response if isinstance(response, bytes) else json.dumps(response).encode())
-
-    def log_message(self, *args):
-        pass
 
 
 class Server(ThreadingHTTPServer):

@@ -7,22 +7,12 @@ import pytest
 
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.keys import key_hash
-from tests.shardlane.parking.dynamodb.test_dynamodb_parking import cancelled, client_error, items
+from tests.shardlane.parking.billing import Billing, broken
+from tests.shardlane.parking.dynamodb.table_helpers import Proxy, cancelled, client_error, items
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked, parked_key
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken
 from tests.support.entries import entry, reported
 
 MIB = 2**20
-
-
-class Proxy:
-    def __init__(self, store):
-        self.client = store._table.client
-        self.calls = Counter()
-
-    def __getattr__(self, name):
-        self.calls[name] += 1
-        return getattr(self.client, name)
 
 
 class Throttling(Proxy):

@@ -17,24 +17,22 @@ from shardlane.parking.redrive.scope import KeyScope
 from shardlane.parking.redrive.timer import TimeLimits
 from shardlane.parking.stores import MOST_BEHIND, MemoryParkingStore, key_hash
 from shardlane.policy import Policies
+from tests.shardlane.parking.billing import (
+    NOW_MS,
+    Billing,
+    Killed,
+    broken,
+    failed_together,
+    lot_with,
+    names,
+    parked_names,
+    raising,
+    with_policy,
+)
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
-from tests.shardlane.parking.redrive.test_redrive import Billing, broken, lot_with
-from tests.shardlane.parking.test_rules import Killed, names, parked_names, raising, with_policy
 from tests.support.entries import entry, sequence
 from tests.support.faulty_store import hooked
 from tests.support.stepped_clock import SteppedClock
-
-NOW_MS = 1_780_000_000_000
-
-
-def failed_together(keys, store=None, reason="RuntimeError: boom", **record):
-    """Return a store whose keys have just failed, and are next due in 30 to 60 minutes."""
-    store = store or MemoryParkingStore()
-    for name in keys:
-        tries = parked_key(name, tries=Tries(6, NOW_MS - HOUR_MS)).after_failure(NOW_MS)
-        head = parked(0, name, reason=record.get("head_reason", reason))
-        store.park_first(parked_key(name, tries=tries, reason=reason), head)
-    return store
 
 
 def counting(billing):

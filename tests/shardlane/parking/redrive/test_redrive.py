@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from aws_lambda_powertools.utilities.batch import (
@@ -16,83 +14,24 @@ from aws_lambda_powertools.utilities.batch import (
     process_partial_response,
 )
 
-from shardlane import Drop, FailurePolicy, KeyedBatchProcessor, Park, ParkingLot, Record
+from shardlane import Drop, FailurePolicy, Park, ParkingLot, Record
 from shardlane.errors import ParkingError, RedriveRefused
-from shardlane.parking.redrive import early, redrive_event
+from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore, Parked, key_hash
 from shardlane.testing import parked_lots, without_tables
+from tests.shardlane.parking.billing import (
+    MINUTE_S,
+    TIMEOUT_MS,
+    Billing,
+    Handler,
+    broken,
+    lot_with,
+    without_probes,
+)
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
-from tests.support.entries import Context, entry, sequence
+from tests.support.entries import entry, sequence
 from tests.support.faulty_store import CALLS, Outage, hooked
 from tests.support.packed import packed
-from tests.support.stepped_clock import SteppedClock
-
-TIMEOUT_MS = 30_000
-MINUTE_S = 60.0
-without_probes = patch.object(early, "MAX_PROBES", 0)
-"""Leaves only the attempts of the schedule and of rounds."""
-Handler = Callable[[Record], Any]
-
-
-def lot_with(*positions: int, keys: tuple[str, ...] = ("alice",)) -> MemoryParkingStore:
-    """A store in which these places of each key are parked."""
-    store = MemoryParkingStore()
-    for key in keys:
-        first, *others = (parked(each, key) for each in positions)
-        store.park_first(parked_key(key), first)
-        if others:
-            store.park_behind(CONSUMER, key_hash(key), others)
-    return store
-
-
-class Billing:
-    """A consumer function whose handler is ``handler``, and the schedule that invokes it."""
-
-    def __init__(self, store: Any, handler: Handler | None = None, **policies: Any) -> None:
-        self.store = store
-        self.clock = SteppedClock(1_780_000_000.0)
-        lot = ParkingLot(consumer=CONSUMER, store=store)
-        policy = policies.get("on_failure", FailurePolicy.park(lot, attempts=1))
-        self.processor = KeyedBatchProcessor(on_failure=policy, clock=self.clock)
-        self.handler = handler or (lambda record: None)
-        self.handled: list[tuple[str | None, int]] = []
-        """Key and place of each record that got through."""
-        self.context = Context(TIMEOUT_MS)
-
-    def _handle(self, record: Record) -> None:
-        self.handler(record)
-        place = (int(record.sequence_number) - int(sequence(0))) // 7
-        self.handled.append((record.partition_key, place))
-
-    def invoke(self, event: dict[str, Any]) -> Any:
-        return process_partial_response(
-            event=event,
-            record_handler=self._handle,
-            processor=self.processor,
-            context=self.context,  # type: ignore[arg-type]
-        )
-
-    def redrive(self, keys: list[str] | None = None, **more: Any) -> dict[str, Any]:
-        """By key hash, what came of it."""
-        response = self.invoke(redrive_event(keys, **more))
-        assert response["batchItemFailures"] == []
-        found: dict[str, Any] = response["shardlane"]["redrive"]["keys"]
-        return found
-
-    def minutes(self, count: int = 1) -> dict[str, Any]:
-        """So many runs of the schedule; what came of the last."""
-        for _ in range(count):
-            self.clock.now_s += MINUTE_S
-            found = self.redrive()
-        return found
-
-    def ends(self, found: dict[str, Any]) -> dict[str, str]:
-        names = {key_hash(name): name for name in ("alice", "bob", "carol", "dave", "erin")}
-        return {names[hash_]: each["end"] for hash_, each in found.items()}
-
-
-def broken(record: Record) -> None:
-    raise RuntimeError("still broken")
 
 
 def failing(*keys: str) -> Handler:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from shardlane.batch.deadline.watchdog import EXIT_STATUS
 from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.parking.billing import Billing
 from tests.shardlane.parking.lots import CONSUMER
-from tests.shardlane.parking.redrive.test_redrive import Billing
 
 FUNCTION = """
 import os, pickle, sys, threading
@@ -17,7 +17,8 @@ from pathlib import Path
 from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane.parking.redrive import redrive_event
 from tests.support.faulty_store import hooked
-from tests.shardlane.parking.redrive.test_recovery import CONSUMER, Billing, failed_together, names
+from tests.shardlane.parking.lots import CONSUMER
+from tests.shardlane.parking.billing import Billing, failed_together, names
 
 store, calls = failed_together(names(7)), []
 
