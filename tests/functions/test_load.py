@@ -19,6 +19,7 @@ from botocore.exceptions import ClientError
 from shardlane import BadEvent
 from shardlane.measurement.load import POISON, LoadPlan, send
 from shardlane_lab.virtual_time import EPOCH_MS, run_virtual, wall_ms
+from tests.support.entries import Context
 
 HANDLER = Path(__file__).parents[2] / "functions" / "load" / "handler.py"
 START_MS = EPOCH_MS
@@ -114,13 +115,6 @@ class Stream:
             raise refused()
         self.records.append(request)
         return {"SequenceNumber": "1"}
-
-
-class Context:
-    function_name = "load"
-    memory_limit_in_mb = 256
-    invoked_function_arn = "arn:aws:lambda:eu-west-1:123456789012:function:load"
-    aws_request_id = "7a3c"
 
 
 @pytest.fixture

@@ -20,22 +20,13 @@ from shardlane.measurement.latency import samples_in_text
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
 from tests.shardlane.parking.lots import TABLE, dynamodb_store
+from tests.support.entries import Context
 
 ROOT = Path(__file__).parents[2]
 HANDLER = ROOT / "functions" / "order_latency" / "handler.py"
 EVENTS = ROOT / "tests" / "events"
 NOW_MS = 1_780_000_000_500.0
 _numbers = itertools.count()
-
-
-class Context:
-    function_name = "order-latency-efo"
-    memory_limit_in_mb = 128
-    invoked_function_arn = "arn:aws:lambda:eu-west-1:123456789012:function:order-latency-efo"
-    aws_request_id = "7a3c"
-
-    def get_remaining_time_in_millis(self) -> int:
-        return 30_000
 
 
 class FixedClock:

@@ -4,9 +4,8 @@ import json
 import runpy
 import tempfile
 from pathlib import Path
-from types import SimpleNamespace
 
-from tests.support.entries import entry, reported
+from tests.support.entries import Context, entry, reported
 
 HANDLER = Path(__file__).parents[2] / "functions/verification/handler.py"
 
@@ -16,7 +15,7 @@ def test_an_outage_causes_one_retry_however_late_its_record_arrives(monkeypatch,
     monkeypatch.setenv("FAILURE_POLICY", "stop")
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     function = runpy.run_path(str(HANDLER))["lambda_handler"]
-    context = SimpleNamespace(aws_request_id="id", get_remaining_time_in_millis=lambda: 900_000)
+    context = Context(900_000)
 
     def deliver(*faults):
         payloads = [{"seq": n, "faults": x, "outage_until_ms": 0} for n, x in enumerate(faults)]

@@ -21,6 +21,7 @@ from tests.shardlane.consumer.processes.local_services import local_services
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.example_app import synthesize
 from tests.stacks.resolved_templates import SAM, deployed, load, resolver_of
+from tests.support.entries import Context
 from tests.support.permissions import denied, granted, recording
 from tools.check_terraform import RECORDING
 from tools.template.reference_app import STREAM_ARN
@@ -101,14 +102,6 @@ def respond(names, data):
     if "lambda_handler" in names:
         return names["lambda_handler"](event, Context())
     return process_partial_response(event, lambda _: None, names["processor"], Context())
-
-
-class Context:
-    function_name, memory_limit_in_mb, aws_request_id = "billing", 128, "request"
-    invoked_function_arn = "arn:aws:lambda:us-east-1:123456789012:function:billing"
-
-    def get_remaining_time_in_millis(self):
-        return 30_000
 
 
 def test_the_quick_start_synthesizes_without_warnings_and_its_alarms_notify(quick_start):

@@ -7,7 +7,6 @@ import hashlib
 import json
 import os
 from contextlib import ExitStack
-from types import SimpleNamespace
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
@@ -18,9 +17,10 @@ from tests.e2e.operations.stage import eventually
 from tests.shardlane.consumer.processes.consumer_process import ConsumerProcess
 from tests.shardlane.consumer.processes.local_services import local_services
 from tests.stacks.worker_task import TASK, container
+from tests.support.entries import Context
 from tests.support.permissions import denied, granted, needed, recording
 
-CONTEXT = SimpleNamespace(get_remaining_time_in_millis=lambda: 900_000)
+CONTEXT = Context(900_000)
 
 
 @pytest.fixture(scope="module")

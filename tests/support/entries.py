@@ -72,3 +72,13 @@ class Context:
 
     def get_remaining_time_in_millis(self) -> float:
         return self.left_ms
+
+
+class Countdown(Context):
+    """A Lambda context that times out ``timeout_s`` after its creation, on a stepped clock."""
+
+    def __init__(self, clock: Any, timeout_s: float = 30) -> None:
+        self._clock, self._end_s = clock, clock.now_s + timeout_s
+
+    def get_remaining_time_in_millis(self) -> float:
+        return (self._end_s - self._clock.now_s) * 1000

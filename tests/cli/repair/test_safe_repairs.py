@@ -17,6 +17,7 @@ from tests.cli.incident import WORKER, bad, corrected, good, incident, lines, wr
 from tests.cli.repair.helpers import head, prompt
 from tests.e2e.operations.runbook import runbook_commands
 from tests.shardlane.parking.lots import CONSUMER, parked, parked_key
+from tests.support.entries import Countdown
 
 __all__ = ["incident"]
 
@@ -65,9 +66,7 @@ def test_a_record_that_shared_a_failed_call_is_not_selected(writes_after_batch, 
             incident.send(key, order)
         sink = deploy_slow_sink(incident, writes_after_batch=writes_after_batch)
         sink.call_s = call_s
-        left_ms = lambda sink=sink: 1000 * (60 - sink.now_s)  # noqa: E731
-        context = SimpleNamespace(get_remaining_time_in_millis=left_ms)
-        incident.handler(redrive_event([*map(key_hash, ORDERS)]), context)
+        incident.handler(redrive_event([*map(key_hash, ORDERS)]), Countdown(sink, 60))
         if blamed := [key for key in REAL if "test order" in head(incident, key).reason]:
             break
     assert blamed

@@ -7,13 +7,13 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, ParkingLot
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.histories.sandbox import Sandbox
+from tests.support.delivery import TIMEOUT, deliver_batch
 from tests.support.entries import reported
 from tests.support.faulty_store import hooked
 from tests.support.packed import packed
 from tests.support.parking_function import event_from
 
 HANG = 100
-TIMEOUT = "timeout"
 
 
 def drop(lot):
@@ -21,8 +21,10 @@ def drop(lot):
 
 
 class Function:
-    """Has a timeout of 30 s, and commits its rows after the batch. ``seconds`` maps a payload to
-    the duration of its call."""
+    """A function with a timeout of 30 s that commits its rows after the batch.
+
+    ``seconds(payload)`` returns the duration of a call. The handler rejects negative payloads.
+    """
 
     is_decorated = True
     timeout_s = 30
@@ -40,12 +42,12 @@ class Function:
 
     def deliver(self, pairs, deliveries=11):
         """Return how each delivery ended: with the reported position, None or a timeout."""
-        start, ends = 0, []
-        while start is not None and len(ends) < deliveries:
+
+        def invoke(first):
             self.before_delivery()
-            ends.append(self.invoke(event_from(pairs[start:], start)))
-            start = start if ends[-1] == TIMEOUT else ends[-1]
-        return ends
+            return self.invoke(event_from(pairs[first:], first))
+
+        return deliver_batch(invoke, deliveries)
 
     def invoke(self, event):
         init_s = self.init_s if self.process and self.process.closed else 0

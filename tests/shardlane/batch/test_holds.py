@@ -3,7 +3,6 @@
 from contextlib import nullcontext
 from math import inf
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
@@ -16,7 +15,7 @@ from shardlane.parking.operations import release_batch_hold
 from shardlane.parking.redrive import redrive_event
 from tests.shardlane.parking.lots import CONSUMER, dynamodb_store
 from tests.shardlane.parking.released_code import released_processor, released_store
-from tests.support.entries import SHARD, STREAM_ARN, entry, reported, sequence
+from tests.support.entries import SHARD, STREAM_ARN, Countdown, entry, reported, sequence
 from tests.support.faulty_store import Outage
 from tests.support.ledger import assert_complete_and_ordered
 from tests.support.packed import packed
@@ -56,12 +55,8 @@ class Function:
 
     def invoke(self, event):
         """Return the response, or None if the function fails."""
-        end_s = self.clock.now_s + self.timeout_s
-        left = SimpleNamespace(
-            get_remaining_time_in_millis=lambda: (end_s - self.clock.now_s) * 1e3
-        )
         try:
-            return self.handler(event, left)
+            return self.handler(event, Countdown(self.clock, self.timeout_s))
         except ConnectionError:
             return None
 

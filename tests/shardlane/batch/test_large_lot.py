@@ -1,5 +1,6 @@
 """The limits on the lot's size hold across processes, and a wait never uses up the retries."""
 
+import math
 import threading
 from contextlib import suppress
 from itertools import count, cycle, islice
@@ -15,7 +16,8 @@ from shardlane.handling.limits.lot_size import LotSizeQuota
 from shardlane.parking.keys import Tries, key_hash
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.parking.lots import parked, parked_key
-from tests.support.entries import Context, entry, reported
+from tests.support.delivery import deliver_batch
+from tests.support.entries import Context, Countdown, entry, reported
 from tests.support.faulty_store import FaultyStore, hooked
 from tests.support.packed import packed
 from tests.support.stepped_clock import SteppedClock
@@ -28,14 +30,6 @@ MAX_RETRIES = 60
 @pytest.fixture
 def small_limit(monkeypatch):
     monkeypatch.setattr(parking_limits, "LARGE_LOT_KEYS", SMALL_LIMIT)
-
-
-class Timeout(Context):
-    def __init__(self, clock, timeout_s):
-        self.clock, self.end_s = clock, clock.now_s + timeout_s
-
-    def get_remaining_time_in_millis(self):
-        return (self.end_s - self.clock.now_s) * 1000
 
 
 class Stream:
@@ -85,16 +79,20 @@ class Stream:
         return function
 
     def deliver(self, function, entries, timeout_s=30):
-        return reported(function({"Records": entries}, Timeout(self.clock, timeout_s)))
+        return reported(function({"Records": entries}, Countdown(self.clock, timeout_s)))
 
     def deliveries(self, functions, entries, delay_s, timeout_s=30):
         """Deliver the entries as a mapping does, and return how often each position came first."""
-        counts, first = {}, 0
-        while first is not None:
+        counts = {}
+
+        def invoke(first):
             counts[first] = counts.get(first, 0) + 1
             assert counts[first] <= MAX_RETRIES
-            first = self.deliver(next(functions), entries[first:], timeout_s)
+            position = self.deliver(next(functions), entries[first:], timeout_s)
             self.clock.now_s += delay_s
+            return position
+
+        deliver_batch(invoke, math.inf)
         return counts
 
 
@@ -288,7 +286,7 @@ def test_a_slow_function_that_raises_parks_its_batch_within_the_retry_limit(
 
     for _ in range(1 + MAX_RETRIES):
         with suppress(RuntimeError):
-            function({"Records": entries}, Timeout(stream.clock, 30))
+            function({"Records": entries}, Countdown(stream.clock, 30))
         stream.call_s = call_s
     assert stream.parked == SMALL_LIMIT + len(entries)
 
@@ -308,7 +306,7 @@ def test_a_slow_function_that_raises_waits_only_for_its_first_record(small_limit
         stream.call_s, all_keys = 1.3, stream.parked + len(entries)
         for delivery in range(1, MAX_RETRIES):
             with suppress(RuntimeError):
-                function({"Records": entries}, Timeout(stream.clock, 10))
+                function({"Records": entries}, Countdown(stream.clock, 10))
             if stream.parked == all_keys:
                 return delivery
         raise AssertionError("the batch was not settled")
@@ -335,12 +333,11 @@ def test_a_large_batch_waits_after_a_short_run(small_limit, bulk_size, call_s, h
             self.clock.now_s += call_s
             raise ValueError("broken")
 
-    stream, entries, first = Broken().fill(SMALL_LIMIT), run_of(1_000), 0
+    stream, entries = Broken().fill(SMALL_LIMIT), run_of(1_000)
     if has_parked_keys:
         entries[1::2] = [entry(at, f"old-{at % SMALL_LIMIT}") for at in range(1, 1_000, 2)]
     function = stream.environment(bulk_size=bulk_size)
-    for _ in range(4):
-        first = stream.deliver(function, entries[first:], timeout_s=10)
+    deliver_batch(lambda first: stream.deliver(function, entries[first:], timeout_s=10), 4)
     assert stream.parked == SMALL_LIMIT + 10
 
 

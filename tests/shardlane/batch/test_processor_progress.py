@@ -7,31 +7,21 @@ from shardlane import FailurePolicy, Outage
 from shardlane.errors import HandlerTimeout
 from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
-from tests.support.entries import Context, reported
+from tests.support.delivery import deliver_batch
+from tests.support.entries import Context, Countdown, reported
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
 
 DROP = FailurePolicy.drop()
 
 
-class Countdown:
-    """A Lambda context whose time passes with the stepped clock."""
-
-    def __init__(self, clock, timeout_s=30):
-        self.clock, self.end_s = clock, clock.now_s + timeout_s
-
-    def get_remaining_time_in_millis(self):
-        return (self.end_s - self.clock.now_s) * 1000
-
-
 def deliver(app, function, pairs, deliveries=1):
     """Retry a batch as Lambda does. Return the position at which it is blocked, if any."""
-    start = 0
-    for _ in range(deliveries):
-        start = reported(function(event_from(pairs[start:], start), Countdown(app.clock)))
-        if start is None:
-            break
-    return start
+
+    def invoke(first):
+        return reported(function(event_from(pairs[first:], first), Countdown(app.clock)))
+
+    return deliver_batch(invoke, deliveries)[-1]
 
 
 def redrive(app, function):

@@ -6,7 +6,8 @@ import pytest
 
 from shardlane import FailurePolicy, KeyedBatchProcessor, ShardlaneError
 from tests.shardlane.batch.chunks import in_chunks, merged
-from tests.shardlane.batch.function import HANG, TIMEOUT, drop, hangs, rows
+from tests.shardlane.batch.function import HANG, drop, hangs, rows
+from tests.support.delivery import TIMEOUT
 from tests.support.parking_function import event_from
 
 decorated_or_not = pytest.mark.parametrize("is_decorated", [True, False])

@@ -8,6 +8,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, Outage, ShardlaneError
 from shardlane.parking.redrive import redrive_event
+from tests.support.delivery import deliver_batch
 from tests.support.entries import STREAM_ARN, Context, entry, reported
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment
@@ -63,14 +64,16 @@ class Race:
 
     def deliver(self, entries):
         """Return the number of deliveries. The other invocation races only the first."""
-        first, count = 0, 0
-        while first is not None:
-            count += 1
-            assert count < 5
-            first = reported(self.function({"Records": entries[first:]}, Context()))
+
+        def invoke(first):
+            position = reported(self.function({"Records": entries[first:]}, Context()))
             self._is_racing = False
+            return position
+
+        positions = deliver_batch(invoke, 4)
+        assert positions[-1] is None
         self.redrive()
-        return count
+        return len(positions)
 
     def first_writes(self, key):
         return list(dict.fromkeys(n for each, n in self.written if each == key and n))

@@ -21,6 +21,7 @@ from tests.shardlane.parking.billing import (
     with_policy,
 )
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
+from tests.support.delivery import deliver_batch
 from tests.support.entries import entry, reported, sequence
 from tests.support.faulty_store import hooked
 from tests.support.packed import packed
@@ -78,13 +79,16 @@ def test_a_handler_that_changes_its_entry_does_not_change_the_parked_payload():
 
 
 def test_an_outage_parks_few_keys_in_an_hour():
-    billing, keys, first = Billing(MemoryParkingStore()), names(500), 0
+    billing, keys = Billing(MemoryParkingStore()), names(500)
     billing.invoke(batch(keys))
     billing.handler = raising(ConnectionError())
-    for _ in range(360):
-        first = reported(billing.invoke(batch(keys[first : first + 10], first)))
-        assert first is not None
+
+    def invoke(first):
+        position = reported(billing.invoke(batch(keys[first : first + 10], first)))
         billing.clock.now_s += 10
+        return position
+
+    assert None not in deliver_batch(invoke, 360)
     assert 40 <= len(parked_names(billing)) <= 50
 
 

@@ -4,7 +4,8 @@ import pytest
 
 from shardlane import FailurePolicy
 from tests.shardlane.batch.chunks import in_chunks
-from tests.shardlane.batch.function import TIMEOUT, aggregate, drop, hangs, rows
+from tests.shardlane.batch.function import aggregate, drop, hangs, rows
+from tests.support.delivery import TIMEOUT
 
 
 def with_slow_write(function, write_s):

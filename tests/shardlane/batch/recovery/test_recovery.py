@@ -12,7 +12,8 @@ from shardlane import Drop, FailurePolicy, Outage, PartialFailure
 from shardlane.errors import HandlerTimeout, StoreUnavailable
 from shardlane.handling.limits import parking_limits
 from shardlane.parking.redrive import redrive_event
-from tests.shardlane.batch.function import HANG, TIMEOUT, aggregate, drop, hangs, rows
+from tests.shardlane.batch.function import HANG, aggregate, drop, hangs, rows
+from tests.support.delivery import TIMEOUT
 from tests.support.parking_function import event_from
 
 

@@ -2,10 +2,11 @@
 
 from shardlane import FailurePolicy, ParkingLot
 from shardlane.parking.stores import key_hash
-from tests.shardlane.batch.function import TIMEOUT, hangs, rows
+from tests.shardlane.batch.function import hangs, rows
 from tests.shardlane.parking.lots import CONSUMER
 from tests.shardlane.parking.released_code import load_table
 from tests.shardlane.parking.table_fixtures import credentials, dynamodb, one_dynamodb
+from tests.support.delivery import TIMEOUT
 
 __all__ = ["credentials", "dynamodb", "one_dynamodb"]
 

@@ -30,7 +30,7 @@ from tests.shardlane.parking.billing import (
     with_policy,
 )
 from tests.shardlane.parking.lots import ALICE, CONSUMER, parked, parked_key
-from tests.support.entries import entry, sequence
+from tests.support.entries import Countdown, entry, sequence
 from tests.support.faulty_store import hooked
 from tests.support.stepped_clock import SteppedClock
 
@@ -52,17 +52,14 @@ class Function:
             lambda event, context: process_partial_response(event, self.handle, processor, context)
         )
 
-    def get_remaining_time_in_millis(self):
-        return (self._end_s - self.clock.now_s) * 1000
-
     def handle(self, record):
         self.clock.now_s += self.call_s(record) if callable(self.call_s) else self.call_s
         self.calls.append(record)
 
     def invoke(self, event):
-        self._end_s = self.clock.now_s + 30
-        self._function(event, self)
-        assert self.get_remaining_time_in_millis() >= 1_000, "no time was left for the commit"
+        context = Countdown(self.clock, 30)
+        self._function(event, context)
+        assert context.get_remaining_time_in_millis() >= 1_000, "no time was left for the commit"
 
 
 # Noticing a fix
