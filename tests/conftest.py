@@ -18,6 +18,14 @@ from tests.stacks.cloud_assembly import synthesized_once
 
 pytest_plugins = ["tests.support.interruptions", "tests.support.process_guards"]
 
+# pytest shows the values of a failed assertion only in test modules and in those named here.
+pytest.register_assert_rewrite(
+    "tests.shardlane.client_failures",
+    "tests.shardlane.consumer.contract.lease_checks",
+    "tests.shardlane.consumer.handlers.short_run",
+    "tests.shardlane.parking.billing",
+)
+
 # A shell ignores Ctrl-C for what it starts in the background, and that is inherited; some tests
 # stop a run with it.
 if threading.current_thread() is threading.main_thread():
