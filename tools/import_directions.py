@@ -5,11 +5,14 @@ shardlane``, ``shardlane → standard library and Powertools``, ``stacks`` nothi
 the settings' field names. In ``shardlane`` boto3 is loaded where it is needed and not before: no
 module that a handler or a user names reaches it by imports at the top level. ``shardlane.parking``
 imports nothing from ``shardlane.handling`` or from modules that import it.
+
+No file imports a test module. Code that tests share belongs in a support module.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -31,6 +34,13 @@ OURS = (
 )
 POWERTOOLS = "aws_lambda_powertools"
 LIBRARY = "layers/shardlane/python/shardlane"
+TEST_PREFIXES = ("test_", "soak_", "peers_")
+MUTATION_TESTS = (
+    "tests/shardlane/consumer/contract/test_conditions_bite.py",
+    "tests/shardlane/parking/test_every_condition.py",
+)
+"""These rerun other tests with a planted fault. They may import a test module as a whole, with
+``from package import test_module``, but not a name from it."""
 
 
 @dataclass(frozen=True)
@@ -141,6 +151,27 @@ def breaches(root: Path) -> Iterator[str]:
     graph = import_graph(root / LIBRARY)
     yield from imports_between(graph, "shardlane.parking", "shardlane.handling")
     yield from mutual_imports(graph, "shardlane.parking")
+    yield from imports_of_tests(root)
+
+
+def imports_of_tests(root: Path) -> Iterator[str]:
+    """Yield each import of a test module. ``RULES`` covers the folders that are not read here."""
+    paths = [path for name in ("tests", "bench", "tools") for path in (root / name).rglob("*.py")]
+    tests = {path.stem for path in paths if path.stem.startswith(TEST_PREFIXES)}
+    for path in sorted(paths):
+        file, source = path.relative_to(root).as_posix(), path.read_text(encoding="utf-8")
+        if tests.isdisjoint(re.findall(r"\w+", source)):
+            continue  # Parsing every file would take several seconds.
+        for node in ast.walk(ast.parse(source)):
+            if not isinstance(node, ast.Import | ast.ImportFrom):
+                continue
+            names = [alias.name for alias in node.names]
+            if isinstance(node, ast.ImportFrom):
+                names = [node.module or "", *(() if file in MUTATION_TESTS else names)]
+            for name in names:
+                if name.rpartition(".")[2] in tests:
+                    advice = "move the shared code to a support module"
+                    yield f"{file}:{node.lineno}: must not import the test module {name}; {advice}"
 
 
 def imports_between(graph: Mapping[str, Sequence[str]], package: str, other: str) -> Iterator[str]:

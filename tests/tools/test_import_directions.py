@@ -120,3 +120,27 @@ def test_an_import_against_the_direction_of_two_packages_is_reported():
     graph = {"a.low.x": ["a.high.y", "a.higher"], "a.high.y": ["a.low.x"], "a.lower": ["a.high"]}
     found = import_directions.imports_between(graph, "a.low", "a.high")
     assert list(found) == ["a.low.x: must not import a.high.y"]
+
+
+@pytest.mark.parametrize(
+    ("file", "source", "is_rejected"),
+    [
+        ("tests/a/test_user.py", "from tests.a.test_rig import Rig", True),
+        ("tests/a/test_user.py", "from tests.a import rig, test_rig as other", True),
+        ("tests/a/test_user.py", "from . import test_rig", True),
+        ("tests/a/test_user.py", "from tests.a.soak_rig import APP", True),
+        ("tests/a/conftest.py", "def rig(): from .test_rig import Rig", True),
+        ("tests/a/peers_user.py", "if TYPE_CHECKING: import tests.a.test_rig", True),
+        ("bench/speed.py", "import tests.a.test_rig", True),
+        ("tests/a/test_user.py", "from tests.a.rig import Rig, test_data", False),
+        (import_directions.MUTATION_TESTS[0], "from tests.a import test_rig", False),
+        (import_directions.MUTATION_TESTS[0], "from tests.a.test_rig import Rig", True),
+    ],
+)
+def test_an_import_of_a_test_module_is_reported(tmp_path, file, source, is_rejected):
+    files = {"tests/a/test_rig.py": "", "tests/a/soak_rig.py": "", file: source}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    found = [each.split(": ")[0] for each in import_directions.imports_of_tests(tmp_path)]
+    assert found == ([f"{file}:1"] if is_rejected else [])
