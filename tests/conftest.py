@@ -1,4 +1,4 @@
-"""What several suites share: one synthesized app a session."""
+"""Isolates the tests from the user's AWS settings, and provides the fixtures that suites share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a record's view shows, and what it keeps to itself."""
+"""What ``peek`` shows of a record, and what it omits."""
 
 from __future__ import annotations
 

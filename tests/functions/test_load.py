@@ -37,7 +37,7 @@ def refused() -> ClientError:
 def sent(
     plan: LoadPlan, put: Callable[[int], Awaitable[object]], *, late_ms: float = 0
 ) -> list[Tell]:
-    """What the sender tells, in virtual time. ``put`` gets the record's number."""
+    """Run the sender in virtual time and return its events. ``put`` gets each record's number."""
     told: list[Tell] = []
 
     async def play() -> None:
@@ -105,7 +105,7 @@ def test_several_senders_keep_the_order_of_each_key() -> None:
 
 
 class Stream:
-    """Takes what the function puts; refuses one number for ever."""
+    """Collects the records that the function puts, and always rejects record 13."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []

@@ -62,7 +62,7 @@ ENVIRON = {
 
 
 class Function:
-    """The function as a sandbox runs it: standard output is its own from the import on."""
+    """Loads and invokes the function, and captures its standard output from the import on."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **environ: str) -> None:
         # Powertools keeps a logger per service, with the standard output of its first use.

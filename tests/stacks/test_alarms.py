@@ -94,8 +94,10 @@ def _widgets(assembly: CloudAssembly) -> list[dict[str, Any]]:
 
 
 def _lines(widget: dict[str, Any]) -> list[tuple[str, str, dict[str, str], str]]:
-    """(namespace, metric, dimensions, statistic) of each line of a widget, also of those that a
-    line is computed of."""
+    """Return the namespace, metric, dimensions and statistic of each metric in a widget.
+
+    This includes the metrics from which an expression is computed.
+    """
     return [
         (line[0], line[1], dict(zip(line[2:-1:2], line[3:-1:2], strict=True)), line[-1]["stat"])
         for line in widget["properties"].get("metrics", [])

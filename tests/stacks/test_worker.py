@@ -1,4 +1,4 @@
-"""The long-running consumer: its template, and the alarms and graphs on what it says of itself."""
+"""The worker's template, and the alarms and graphs on its metrics."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ HELD = Held(shard_id="shardId-000000000000", sequence_number="1", failures=3, si
 
 
 def command(assembly: CloudAssembly) -> argparse.Namespace:
-    """As the command line understands it."""
+    """Return the container's command, parsed by ``shardlane consume``."""
     words = assembly.resolved(container(assembly)["Command"])
     return parser("consume").parse_args(["consume", *words])
 
@@ -185,7 +185,7 @@ def alarms(otherwise: CloudAssembly) -> dict[str, Alarm]:
 
 
 def told(ill: Stats | None) -> list[Datum]:
-    """A line a minute: well at first, then ill."""
+    """Return the metrics of one report a minute: healthy at first, and then ``ill``, if any."""
     lines: list[str] = []
     sink = EmbeddedMetricStats(STREAM, APPLICATION, write=lines.append)
     for minute in range(MINUTES):
@@ -233,7 +233,7 @@ BUSY = Stats(
 
 
 def written(assembly: CloudAssembly, *reports: Stats) -> list[Datum]:
-    """What CloudWatch gets of a process with the deployed command, a report a minute."""
+    """Return the metrics that the deployed command publishes for one report a minute."""
     sink = sink_of(command(assembly))
     assert sink is not None
     with redirect_stdout(io.StringIO()) as log:
@@ -261,7 +261,7 @@ def without(synthesized: Synthesized) -> tuple[Widget, ...]:
 
 @pytest.fixture(scope="module")
 def row(otherwise: CloudAssembly, without: tuple[Widget, ...]) -> tuple[Widget, ...]:
-    """What the worker adds."""
+    """Return the widgets that the worker adds to the dashboard."""
     return tuple(each for each in widgets_of(otherwise) if each not in without)
 
 

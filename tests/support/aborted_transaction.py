@@ -1,4 +1,4 @@
-"""A connection that behaves like PostgreSQL's after a failed statement, and the log of it."""
+"""Imitates a PostgreSQL connection after a failed statement, and finds the logged reports."""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""Entries of a Kinesis event, as a mapping delivers them."""
+"""Builds the event and the context with which Lambda invokes a function for a Kinesis batch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SHARD = "shardId-000000000000"
 STREAM_ARN = "arn:aws:kinesis:eu-west-1:123456789012:stream/order-events"
 CONSUMER_ARN = f"{STREAM_ARN}/consumer/efo:1780000000"
 FIRST = 49664051873519278542133817302411582104963780128145801218
-"""A sequence number as the service writes them."""
+"""The sequence number of position 0, which has as many digits as a real one."""
 
 
 def sequence(position: int) -> str:
@@ -20,7 +20,7 @@ def sequence(position: int) -> str:
 def entry(
     position: int, key: str = "k", data: bytes = b"{}", *, arn: str = STREAM_ARN, **kinesis: Any
 ) -> dict[str, Any]:
-    """The entry of a record; ``kinesis`` replaces fields of its inner object."""
+    """Return one record of an event. ``kinesis`` overrides fields of its ``kinesis`` object."""
     return {
         "kinesis": {
             "kinesisSchemaVersion": "1.0",
@@ -41,7 +41,7 @@ def entry(
 
 
 def event_of(keys: str) -> dict[str, Any]:
-    """An event with one record per letter: the letter is the key, the payload its place."""
+    """Return an event with one record per letter. The letter is its key, and ``n`` its position."""
     return {
         "Records": [
             entry(position, key, json.dumps({"n": position}).encode())
@@ -51,7 +51,7 @@ def event_of(keys: str) -> dict[str, Any]:
 
 
 def reported(response: Any) -> int | None:
-    """The position that a response of a ``event_of`` batch reports, None if all went well."""
+    """Return the position of the record that a response reports as failed, or None."""
     failures = response["batchItemFailures"]
     if not failures:
         return None

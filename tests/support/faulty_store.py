@@ -1,4 +1,4 @@
-"""The parking store with faults that the test harnesses share."""
+"""Wraps a parking store so that tests can observe its calls or make them fail."""
 
 from __future__ import annotations
 
@@ -41,8 +41,10 @@ CALLS = (
 def hooked(
     store: Any, before: Callable[[str], None], after: Callable[[str], None] = lambda name: None
 ) -> Any:
-    """``store`` with ``before(name)`` and ``after(name)`` around each call; what they raise is
-    raised to the caller. After ``after`` raised, the call has happened."""
+    """Wrap ``store`` so that ``before(name)`` and ``after(name)`` run around each of its calls.
+
+    An error from either hook reaches the caller. If ``after`` raises, the call has taken effect.
+    """
 
     class Hooked:
         blocking = False
@@ -64,7 +66,7 @@ def hooked(
 
 
 class FaultyStore:
-    """Fails the calls of ``store`` that ``fail`` raises for. ``memory`` is the store behind it."""
+    """Passes the calls of ``store`` to ``memory``. A subclass raises in ``fail`` to fail one."""
 
     def __init__(self, memory=None):
         self.memory = MemoryParkingStore() if memory is None else memory
@@ -80,7 +82,11 @@ class FaultyStore:
 
 
 class Outage(FaultyStore):
-    """``park_first=2`` fails two such calls, and ``late_park_first=1`` one that takes effect."""
+    """Makes a number of calls of each named method raise ``StoreUnavailable``.
+
+    ``park_first=2`` fails two calls before they take effect, and ``late_park_first=1`` fails one
+    after it has taken effect.
+    """
 
     def __init__(self, **failures):
         super().__init__()

@@ -29,7 +29,7 @@ class Ledger:
         self.effects[record] += 1
 
     def check_order(self, record, together=()):
-        """Return whether every earlier record of the key is done or in the same bulk call."""
+        """Return whether each earlier record of the key is committed or in the same bulk call."""
         key = self.key_of[record]
         waiting, overtaken = self._uncommitted[key], []
         while waiting and waiting[0] in self.effects:

@@ -1,4 +1,4 @@
-"""Makes a history that breaks a contract as short as it still breaks it."""
+"""Shortens a failing history to the events that it needs in order to fail."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ History = TypeVar("History", bound=Any)
 
 
 def shrunk(history: History, breaks: Callable[[History], bool], tries: int = 150) -> History:
-    """Leaves out events, ever smaller pieces of them, while ``breaks`` stays true."""
+    """Remove ever smaller groups of events for as long as ``breaks`` remains true."""
     piece = max(1, len(history.events) // 2)
     while piece:
         at = 0

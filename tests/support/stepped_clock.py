@@ -1,4 +1,4 @@
-"""A clock that moves when it is told to, or when someone sleeps."""
+"""A clock that advances only when a test changes ``now_s`` or the code under test sleeps."""
 
 from __future__ import annotations
 

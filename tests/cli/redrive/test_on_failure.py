@@ -172,7 +172,7 @@ def test_sequence_range_is_resent_only_if_it_contains_the_whole_batch(
 
 
 class Account:
-    """SQS and S3 of moto's; ``lambda`` is this object, and handles records unless ``failing``."""
+    """Provides moto's SQS and S3, and acts as a function that succeeds unless ``failing``."""
 
     def __init__(self) -> None:
         self.sqs = boto3.client("sqs", region_name="eu-west-1")
@@ -197,7 +197,7 @@ class Account:
         return {"Payload": StreamingBody(io.BytesIO(body), len(body))}
 
     def message(self, function: str = "billing", *positions: int) -> str:
-        """With its payload, so that no stream is needed."""
+        """Return an on-failure message that includes its records, so no stream is needed."""
         request = MESSAGE["requestContext"] | {
             "functionArn": f"arn:aws:lambda:eu-west-1:123456789012:function:{function}:live"
         }
@@ -228,7 +228,7 @@ def account(credentials: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Acco
 
 
 def run(account: Account, **options: Any) -> int:
-    """``shardlane redrive --from-sqs failed --yes``, or what ``options`` say."""
+    """Run ``shardlane redrive --from-sqs failed --yes``. ``options`` override its arguments."""
     given = {
         "from_s3": None,
         "from_sqs": "failed",

@@ -20,7 +20,7 @@ REDRIVE = ("redrive", "--all", "--yes")
 
 @without_probes  # A worker does not probe such keys.
 def park_crashed_keys(incident, timeout_s):
-    """They have failed for hours. The last one has just killed a redrive, which still holds it."""
+    """Park keys that have failed for hours. A redrive that crashed still holds the last one."""
     now_ms = round(SystemClock.wall_ms())
     for n in range(120):
         reason = ("ProcessCrashed: died", "HandlerTimeout: hung")[n % 2]

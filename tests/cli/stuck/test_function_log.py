@@ -1,4 +1,4 @@
-"""What is read from a function's log: our processor's lines in both forms, and the runtime's."""
+"""``stuck`` reads the processor's text and JSON log lines, and the runtime's lines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lines() -> Lines:
 
 
 def invoke(lines: Lines, *, park: bool = False, times: int = 1) -> None:
-    """A batch whose second record fails, as often as a mapping would send it."""
+    """Invoke the processor repeatedly with a batch whose second record fails."""
     logger = logging.Logger("test")
     logger.addHandler(lines)
     lot = ParkingLot(consumer="billing", store=MemoryParkingStore())

@@ -32,7 +32,7 @@ RECORD = {
 
 
 def found_first(account: Account, record: dict[str, Any]) -> None:
-    """In the only shard, wherever it is asked for."""
+    """Queue the responses for reading ``record`` from the stream's only shard."""
     shard = {
         "ShardId": "shardId-000000000000",
         "HashKeyRange": {"StartingHashKey": "0", "EndingHashKey": "1"},

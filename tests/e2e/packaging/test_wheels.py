@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long("builds both wheels and installs them with what th
 
 
 def made_environment(folder: Path, *what: str | Path) -> Path:
-    """A virtual environment's interpreter, with ``what`` and what that depends on."""
+    """Create a virtual environment with ``what`` installed, and return its interpreter."""
     venv.create(folder / "env", symlinks=True)
     python = folder / "env" / "bin" / "python"
     install = with_uv if find_spec("uv") else with_pip

@@ -19,7 +19,7 @@ from tests.support.stepped_clock import SteppedClock
 TIMEOUT_MS = 30_000
 MINUTE_S = 60.0
 without_probes = patch.object(early, "MAX_PROBES", 0)
-"""Leaves only the attempts of the schedule and of rounds."""
+"""Disables probes, so that a key is tried only when it is due or in a round."""
 Handler = Callable[[Record], Any]
 NOW_MS = 1_780_000_000_000
 
@@ -46,7 +46,7 @@ class Billing:
         self.processor = KeyedBatchProcessor(on_failure=policy, clock=self.clock)
         self.handler = handler or (lambda record: None)
         self.handled: list[tuple[str | None, int]] = []
-        """Key and place of each record that got through."""
+        """The key and position of each record that was handled successfully."""
         self.context = Context(TIMEOUT_MS)
 
     def _handle(self, record: Record) -> None:

@@ -1,4 +1,4 @@
-"""Every condition of parking, taken out one at a time: the test named beside it fails."""
+"""Removing any condition of the parking protocol makes the test that is listed with it fail."""
 
 from __future__ import annotations
 
@@ -47,19 +47,19 @@ def empty(store: Any) -> Any:
 
 
 def with_alice(store: Any) -> Any:
-    """Alice's record 0 is parked."""
+    """Park record 0 of the key alice, and return the store."""
     assert store.park_first(parked_key(), parked(0)) is First.PARKED
     return store
 
 
 def held(store: Any) -> Any:
-    """… and a redrive called me holds her until 5,000."""
+    """Park as ``with_alice`` does, and let the redrive ``me`` hold the key until 5,000 ms."""
     assert with_alice(store).acquire(parked_key(), "me", 1_000, 5_000)
     return store
 
 
 class Loose:
-    """A DynamoDB client on which some requests are changed."""
+    """Wraps a DynamoDB client, and applies ``change`` to each request of one operation."""
 
     def __init__(self, client: Any, operation: str, change: Change) -> None:
         self._client, self._operation, self._change = client, operation, change
@@ -77,7 +77,7 @@ class Loose:
 
 
 def condition(part: str, instead: str, *, where: str = "") -> Change:
-    """Replaces a part of a single write's condition; ``where``: part of its update."""
+    """Replace ``part`` of the condition of each write whose update expression has ``where``."""
 
     def change(request: dict[str, Any]) -> None:
         if where in request.get("UpdateExpression", ""):
@@ -87,7 +87,7 @@ def condition(part: str, instead: str, *, where: str = "") -> Change:
 
 
 def put_of(prefix: str) -> Change:
-    """A transaction puts items of this kind whether they are there or not."""
+    """Remove the condition from a transaction's puts whose partition key has this prefix."""
 
     def change(request: dict[str, Any]) -> None:
         for write in request["TransactItems"]:
@@ -248,7 +248,7 @@ STORE_CONDITIONS: dict[str, tuple[str, Change, Any, Callable[[Any], Any]]] = {
         held,
     ),
 }
-"""Condition → the call and the change that takes it out, the test that fails, and its store."""
+"""For each condition: the operation, the change that removes it, its test and the store's setup."""
 
 
 @pytest.mark.parametrize("name", STORE_CONDITIONS)
@@ -534,7 +534,7 @@ def test_removing_a_parking_condition_fails_its_test(
 
 
 def lifts_at_the_version_of_now(self: Any, found: Any) -> bool:
-    """As if the version were read after the lot."""
+    """Lift a key at its current version instead of the version that the redrive read."""
     now = self.key(found.consumer, found.key_hash)
     return _LIFT(self, replace(found, version=now.version))
 
@@ -548,7 +548,7 @@ def holds_without_counting(self: Any, found: Any, holder: str, now_ms: int, unti
 
 
 def for_ever(answer: Callable[..., Any]) -> Callable[..., Any]:
-    """What makes a redrive go round and round; the rounds are counted."""
+    """Wrap a fault that makes a redrive loop, so that the test fails after 100 calls."""
     left = iter(range(100))
 
     def call(*args: Any) -> Any:
@@ -783,7 +783,7 @@ REDRIVE_CONDITIONS: dict[str, tuple[Any, str, Any, Callable[[], None]]] = {
         in_a_redrive.test_a_key_is_tried_at_growing_intervals_and_daily_after_a_day,
     ),
 }
-"""Condition → what is changed, into what, and the test that fails."""
+"""For each condition: the object and attribute to patch, the replacement, and its test."""
 
 
 @pytest.mark.parametrize("name", REDRIVE_CONDITIONS)

@@ -37,7 +37,7 @@ PATIENCE_S = 60.0
 
 
 class Handler:
-    """Fails on chosen places, for ever or a number of times; notes its calls by key."""
+    """Fails at the given positions, always or ``times`` times, and records each call's position."""
 
     def __init__(self, *failing: int, times: int = 10**6, error: Exception | None = None) -> None:
         self.failing = Counter(dict.fromkeys(failing, times))
@@ -70,7 +70,7 @@ def parking(store: Any, attempts: int = 1, **more: Any) -> FailurePolicy:
 
 
 def lot_of(store: MemoryParkingStore, key: str) -> list[int]:
-    """The places in a key's lot."""
+    """Return the positions of a key's parked records."""
     found = store.parked(CONSUMER, key_hash(key))
     return [(int(each.sequence_number) - FIRST) // 7 for each in found]
 
@@ -330,7 +330,7 @@ def test_a_damaged_record_is_parked_like_any_other(
 
 
 def keyless(count: int) -> dict[str, Any]:
-    """As a stream that spreads its records itself delivers them."""
+    """Return an event whose records have no partition key."""
     event = event_of("a" * count)
     for each in event["Records"]:
         del each["kinesis"]["partitionKey"]

@@ -64,7 +64,7 @@ class Running:
         self._put = 0
 
     def call(self, operation: str, **request: Any) -> None:
-        """On the server's own thread, as the model wants it."""
+        """Call the Kinesis model on the server's thread, because the model is not thread-safe."""
         self._threads.run(self._call(operation, request))
 
     async def _call(self, operation: str, request: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""The port onto boto3: what it returns, what it raises, and that nothing blocked can hold it up."""
+"""The worker's boto3 client: its results, its errors, and that a blocked call delays nothing."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def subscription_threads() -> list[threading.Thread]:
 
 
 async def to_the_end(service: Service, source: Any) -> None:
-    """With a record for each event: without one the next is 5 s away."""
+    """Read a subscription to its end. Each put triggers an event, which otherwise takes 5 s."""
     event: Any = {}
     while event is not None:
         service.now("PutRecord", StreamName="s", Data=b"1", PartitionKey="k")

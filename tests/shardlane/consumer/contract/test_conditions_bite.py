@@ -1,6 +1,6 @@
-"""Every condition of the lease protocol is held by a test: without it, that test fails.
+"""Removing any condition of the lease protocol makes a named contract test fail.
 
-Only ``leaseOwner`` in a WRITE could go: whoever knows the counter is its owner.
+Only ``leaseOwner`` in a WRITE is redundant, because only the owner knows the counter.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ pytestmark = pytest.mark.long("it repeats other tests with each planted fault")
 
 @dataclass(frozen=True)
 class Condition:
-    """A condition, how each kind of store loses it, and the test that notices."""
+    """A condition, the way to remove it from each kind of store, and the test that then fails."""
 
     name: str
     in_memory: Callable[[pytest.MonkeyPatch], None]
     verb: str
-    """The request that has it in DynamoDB …"""
+    """The method of the DynamoDB lease table that sends the condition."""
     fragment: str
-    """… and what it says there."""
+    """The condition's text in that request's ``ConditionExpression``."""
     test: Callable[[Leases], None]
 
 
@@ -122,7 +122,7 @@ CONDITIONS = (
 
 
 def without(patch: pytest.MonkeyPatch, condition: Condition) -> None:
-    """DynamoDB's side: the fragment is left out of the condition of the verb's request."""
+    """Remove the condition's fragment from the DynamoDB request of its operation."""
     verb, ask = getattr(DynamoDBLeaseTable, condition.verb), DynamoDBLeaseTable._ask
 
     async def loosened(self: DynamoDBLeaseTable, operation: str, request: dict[str, Any]) -> Any:

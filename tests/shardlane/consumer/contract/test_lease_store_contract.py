@@ -1,4 +1,4 @@
-"""The verbs of the lease protocol, condition by condition, on every store."""
+"""Every lease store enforces each condition of the lease protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the lease table's service may answer instead: nothing of it is taken for a yes or a no."""
+"""An unexpected response from DynamoDB is never treated as a success or as a refusal."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def options_for(direct: bool) -> dict[str, Any]:
 
 
 def asked(script: Script, act: Callable[[LeaseTable], Awaitable[Any]], direct: bool) -> Any:
-    """What ``act`` returns on a table whose service answers as ``script`` says."""
+    """Return the result of ``act`` on a lease table whose server responds from ``script``."""
 
     opening = [said(ACTIVE), said({"Items": []})]  # and the scan that looks whose table it is
 

@@ -1,4 +1,4 @@
-"""The condition that a transaction elsewhere puts on a lease: exactly its holder passes."""
+"""The owner check in a parking transaction passes only for the worker that holds the lease."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ async def anothers(leases: LeaseTable) -> None:
 
 
 async def mine_to_finish(leases: LeaseTable) -> None:
-    """Another waits for it."""
+    """This worker is handing the lease over, and the other worker is waiting for it."""
     await taken(leases, ME)
     assert isinstance(await leases.hand_off("s", ME, OTHER), Done)
 
 
 async def promised_to_me(leases: LeaseTable) -> None:
-    """Another still finishes it."""
+    """The other worker is handing the lease over to this one, and has not finished."""
     await taken(leases, OTHER)
     assert isinstance(await leases.hand_off("s", OTHER, ME), Done)
 
@@ -45,7 +45,7 @@ async def given_up_by_me(leases: LeaseTable) -> None:
 
 
 async def gone(leases: LeaseTable) -> None:
-    """Somebody deleted it."""
+    """The lease has been deleted."""
 
 
 @pytest.mark.parametrize("kind", ["dynamodb", "dynamodb-multi-stream"])

@@ -83,7 +83,7 @@ async def test_a_later_start_position_does_not_skip_a_grandchild(stage):
 
 
 class SlowStore(SharedMemoryStore):
-    """One worker's access to the stage's table, which opens late."""
+    """A lease store that shares the stage's table, but takes ``opens_s`` seconds to open it."""
 
     def __init__(self, stage, opens_s):
         self._tables, self._opens_s = stage.store._tables, opens_s

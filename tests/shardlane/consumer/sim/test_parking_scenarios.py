@@ -1,4 +1,4 @@
-"""Scenes of parking: what a poison record costs, who knows of it, and what an outage does not."""
+"""How the worker parks and reports a poison record, and how an outage differs from one."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_a_poison_record_and_the_later_records_of_its_key_are_parked(
 
 
 class Transactions(MemoryParkingStore):
-    """Remembers how many records each T2 had."""
+    """Records the number of records in each ``park_behind`` transaction."""
 
     def __init__(self, owns: Callable[[OwnerCheck], bool]) -> None:
         super().__init__(owns=owns)
@@ -131,7 +131,7 @@ async def test_a_batch_of_records_of_a_parked_key_is_parked_together(stage: Stag
 
 
 class Choosy(Transactions):
-    """Has no bucket for what is large."""
+    """Rejects a transaction that contains the payload ``large``."""
 
     def park_behind(self, consumer, hash_, records, owner=None):
         if any(each.data == b"large" for each in records):
@@ -191,7 +191,7 @@ async def test_a_key_that_was_lifted_is_handled_again(stage: Stage) -> None:
 
 
 def lift(store: MemoryParkingStore, key: str) -> None:
-    """What a redrive of the whole key comes to."""
+    """Remove a key's parked records and unpark the key, as a successful redrive does."""
     parked = store.key("app", key_hash(key))
     held = parked and store.acquire(parked, "me", 0, 1)
     for each in store.parked("app", key_hash(key)):
@@ -333,7 +333,7 @@ async def test_a_batch_parks_the_record_that_fails_and_its_key(stage: Stage) -> 
 
 
 class Faulty(MemoryParkingStore):
-    """Fails as a test says; the answers that it did give are kept."""
+    """Raises ``error`` while ``down`` is true, and records the results of ``park_first``."""
 
     def __init__(self, owns: Callable[[OwnerCheck], bool]) -> None:
         super().__init__(owns)
@@ -413,7 +413,7 @@ async def test_a_lot_that_cannot_be_used_ends_the_run(stage: Stage) -> None:
 
 
 async def _zombie(stage: Stage, outlive: Callable[[Record], Awaitable[None]]) -> Faulty:
-    """A handler fails after its lease has become another's."""
+    """Let a handler fail after another worker has taken its lease, and return the store."""
     store, lot = faulty(stage)
     stage.put("1", "alice")
     first = stage.start(outlive, on_failure=park(lot, 1))

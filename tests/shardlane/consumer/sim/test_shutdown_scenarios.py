@@ -23,7 +23,7 @@ SHARD = "shardId-000000000000"
 
 
 class Silent:
-    """A subscription on which nothing ever comes."""
+    """A subscription that never delivers an event."""
 
     def __init__(self, inner: EventSource) -> None:
         self._inner = inner

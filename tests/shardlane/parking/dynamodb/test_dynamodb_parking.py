@@ -70,7 +70,7 @@ def test_a_payload_that_lacks_a_part_is_refused(dynamodb: DynamoDBParkingStore) 
 
 
 def in_bucket(store: DynamoDBParkingStore, body: bytes) -> Parked:
-    """A record as earlier versions parked it when it was large."""
+    """Return a record whose payload is in S3, where earlier releases stored large payloads."""
     store._payloads._s3.put_object(Bucket=BUCKET, Key="old", Body=body)
     stored = StoredPayload(BUCKET, "old", hashlib.sha256(LARGE).hexdigest())
     return parked(0, data=None, stored=stored)
@@ -166,7 +166,7 @@ def test_the_owner_check_reads_the_lease_row(
 
 
 class Recording:
-    """Notes the requests to an empty table."""
+    """A DynamoDB client for an empty table that records its requests."""
 
     def __init__(self) -> None:
         self.requests: list[dict[str, Any]] = []
@@ -196,7 +196,7 @@ def test_every_read_is_consistent() -> None:
 
 
 class Failing:
-    """A DynamoDB client of which every call fails in one way."""
+    """A DynamoDB client whose calls all fail with the same error."""
 
     def __init__(self, error: Exception) -> None:
         self.error = error

@@ -270,7 +270,7 @@ def test_a_healthy_lot_costs_one_read_a_run() -> None:
 
 
 def tried_at(billing: Billing, minutes: int) -> list[int]:
-    """The minutes at which alice was tried."""
+    """Return the minutes in which a redrive tried the key alice."""
     return [minute for minute in range(1, minutes + 1) if ALICE in billing.minutes()]
 
 
