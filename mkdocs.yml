@@ -11,7 +11,7 @@ theme:
   name: material
   font: false
   icon: {logo: material/source-branch}
-  features: [navigation.sections, navigation.indexes, content.code.copy, toc.follow]
+  features: [navigation.sections, navigation.indexes, navigation.footer, content.code.copy, toc.follow]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo, toggle: {icon: material/weather-night, name: Dark}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: indigo, toggle: {icon: material/weather-sunny, name: Light}}
@@ -33,12 +33,11 @@ nav:
       - Delivery guarantees: concepts/delivery-guarantees.md
       - Production checklist: getting-started/checklist.md
   - Tasks:
-      - Set up:
-          - Installation: getting-started/installation.md
-          - Migrate from Powertools: migration/powertools.md
-          - AWS CDK: guides/cdk.md
-          - TypeScript, SAM and Terraform: guides/sam-and-terraform.md
-          - Deploy this repository's app: getting-started/deploy.md
+      - Installation: getting-started/installation.md
+      - Migrate from Powertools: migration/powertools.md
+      - AWS CDK: guides/cdk.md
+      - TypeScript, SAM and Terraform: guides/sam-and-terraform.md
+      - Deploy this repository's app: getting-started/deploy.md
       - Write and test:
           - Lambda processor: guides/lambda.md
           - Lambda timeouts: guides/timeouts.md
