@@ -35,7 +35,7 @@ from shardlane.telemetry import BatchMetrics, log_outcome
 if TYPE_CHECKING:
     from aws_lambda_powertools.utilities.batch.types import PartialItemFailureResponse
 
-    from shardlane.batch.redrive.claim_events import Results
+    from shardlane.batch.redrive.claim_events import ClaimResults
     from shardlane.batch.redrive.parked_records import ParkedRecords
     from shardlane.batch.state import Batch
     from shardlane.handling.redrive import Redrive
@@ -309,7 +309,7 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
 
         return ParkedRecords(self._runner, self._local.processed, self, self._redrives.batch_size)
 
-    def _process_claim(self, claimed: list[Record], run: Redrive) -> Results:
+    def _process_claim(self, claimed: list[Record], run: Redrive) -> ClaimResults:
         return self._parked_records().process_claim(claimed, run)
 
     # --- required by Powertools' base class -----------------------------------------------------

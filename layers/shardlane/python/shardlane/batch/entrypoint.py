@@ -17,7 +17,7 @@ from shardlane.support.validation import check_callable, invalid
 
 if TYPE_CHECKING:
     from shardlane.batch.powertools import PerThread, Processed
-    from shardlane.batch.redrive.claim_events import Results
+    from shardlane.batch.redrive.claim_events import ClaimResults
     from shardlane.batch.redrive.loop import Redrives, Send
     from shardlane.batch.redrive.replay import Replay
     from shardlane.batch.runner import Runner
@@ -179,7 +179,7 @@ class Entrypoint:
         def invoke(replay: Replay) -> Any:
             return FunctionCall(self, replay.event(), next(contexts), replay).run(function)
 
-        def send(claimed: list[Record], run: Redrive) -> Results:
+        def send(claimed: list[Record], run: Redrive) -> ClaimResults:
             return ClaimSender(claimed, invoke, run).send_all(self._redrives.batch_size)
 
         return send

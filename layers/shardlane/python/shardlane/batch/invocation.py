@@ -118,7 +118,7 @@ class Invocation:
             if self._on_late is not None and not self.is_in_handlers:
                 self._on_late()
 
-    def note_batch(self, first_number: str) -> None:
+    def record_batch_start(self, first_number: str) -> None:
         """Note the sequence number with which a batch from the stream begins."""
         self.first_number = self.first_number or first_number
         self.lowest_number = min(self.lowest_number, int(first_number))

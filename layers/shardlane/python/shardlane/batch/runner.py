@@ -98,7 +98,7 @@ class Runner:
         self._outage_history = BulkOutageHistory()
         self._transactions = TransactionCheck(logger)
         self.redrive_candidates: set[tuple[str, int]] = set()
-        self._succeeded_ms: dict[object, float] = {}
+        self._last_success_ms: dict[object, float] = {}
         """The last success of each handler on each stream, which may each have their own sink."""
         self._timeout_s = 0.0
         self.needs_whole_batch = False
@@ -118,38 +118,38 @@ class Runner:
         """Pass a batch from the stream to the handler, and return what happened to each record.
 
         A record is *settled* once it is handled, parked or dropped. Lambda delivers the batch again
-        from the first record that is not. ``source`` is the function's whole event, which is known
-        only if the function has the ``entrypoint`` decorator.
+        from the first that is not. ``source`` is the whole event, if ``entrypoint`` has seen it.
         """
         # 1. Find the deadline, so that no record starts without the time to finish.
         strategy = self.timeout_strategy(context)
         records = self._records(entries)
-        is_first = self.needs_whole_batch or strategy.is_first(records.sequence_numbers)
-        budget = self.time_budget(handler, strategy, is_first=is_first)
+        # The invocation's first record starts however late it is, or the shard could not advance.
+        has_first_record = self.needs_whole_batch or strategy.is_first(records.sequence_numbers)
+        budget = self.time_budget(handler, strategy, is_first=has_first_record)
 
         # 2. Read which keys are parked, because their new records must wait behind the old ones.
         # ``settlement`` reads and writes the parking lot, and applies the failure policy.
         lot = self.open_lot(budget.deadline) if records.keys else None
         settlement = self.settlement(lot, self._limit_state, budget)
-        if not records.keys:
+        if not records.keys:  # The batch is empty.
             return Batch(records, settlement, budget)
-        budget.invocation.note_batch(records.sequence_numbers[0])
-        keys = order_keys.assign_keys(records, settlement, self.key, self.model)
+        budget.invocation.record_batch_start(records.sequence_numbers[0])
+        keys = order_keys.assign_and_look_up_keys(records, settlement, self.key, self.model)
         # The function may pass its event in parts, and an earlier part may have left a key behind.
-        blocked_keys = budget.shared.blocked_keys(records)
+        blocked_keys = budget.handler_state.blocked_keys(records)
         if keys.lookup_error is not None:  # Any key may be parked, so no record can start.
             return _remember_unsettled(Batch(records, settlement, budget, keys=keys), source)
 
-        # 3. If Lambda has delivered these records before, continue from the notes of that delivery.
-        # They say, for example, which record was running when the function timed out.
+        # 3. If an earlier delivery of these records timed out or failed, continue from its notes.
         note_owner = _note_owner(name_of(handler), records, budget.invocation)
         recovery = self._recovery(note_owner, records, settlement, budget)
-        succeeded_ms = self._succeeded_ms.get(note_owner, -inf)
-        plan = recovery.resume(succeeded_ms, has_entrypoint=source is not None)
+        last_success_ms = self._last_success_ms.get(note_owner, -inf)
+        plan = recovery.resume(last_success_ms, has_entrypoint=source is not None)
+        # If a record seems to kill the process, its attempts are counted in the parking table.
         counts_attempts, aggregate = watch_for_crashes(records, settlement, self.clock)
 
         # 4. Call the handler for each record in the order of its key, and retry or park failures.
-        bulk = self.bulk_calls(self._outage_history)
+        bulk = self.bulk_calls(self._outage_history)  # None unless the handler takes lists
         batch = Batch(
             records,
             settlement,
@@ -162,7 +162,7 @@ class Runner:
             counts_attempts=counts_attempts,
             measures_latency=self.latency_metric,
         )
-        self._settle(BatchParking(batch, aggregate), recovery, note_owner, handler, context)
+        self._run_and_settle(BatchParking(batch, aggregate), recovery, note_owner, handler, context)
         if bulk is not None:
             bulk.outage_search.end_batch()
         return _remember_unsettled(batch, source)
@@ -179,7 +179,7 @@ class Runner:
 
         return HandwrittenRecords(entries)
 
-    def _settle(
+    def _run_and_settle(
         self,
         parking: BatchParking,
         recovery: Recovery,
@@ -193,7 +193,7 @@ class Runner:
         with batch.budget.timeout_strategy.watch_batch(report):
             self.call_handlers(failures, handler, context)
         if batch.has_succeeded:
-            self._succeeded_ms[note_owner] = epoch_ms(self.clock)
+            self._last_success_ms[note_owner] = epoch_ms(self.clock)
         parking.end_aggregate()
         recovery.close(batch.first_unsettled, batch.snapshot)
 
@@ -214,18 +214,21 @@ class Runner:
         self, handler: Handler, strategy: TimeoutStrategy, *, is_first: bool
     ) -> TimeBudget:
         name, handlers = name_of(handler), strategy.invocation.handlers
-        if (shared := handlers.get((self._limit_state, name))) is None:
-            shared = HandlerState(
+        if (handler_state := handlers.get((self._limit_state, name))) is None:
+            handler_state = HandlerState(
                 DropLimit(self.policies, self._limit_state),
                 BlockedDeliveries(self._limit_state.blocked_times),
             )
-            handlers[self._limit_state, name] = shared
-        return TimeBudget(strategy, shared, is_first=is_first)
+            handlers[self._limit_state, name] = handler_state
+        return TimeBudget(strategy, handler_state, is_first=is_first)
 
     def settlement(
         self, lot: OpenLot | None, limit_state: LimitState, budget: TimeBudget
     ) -> Settlement:
-        drops, blocked_deliveries = budget.shared.drops, budget.shared.blocked_deliveries
+        drops, blocked_deliveries = (
+            budget.handler_state.drops,
+            budget.handler_state.blocked_deliveries,
+        )
         return Settlement(
             self.policies,
             lot,
@@ -310,7 +313,7 @@ def _remember_unsettled(batch: Batch, source: SourceEvent | None) -> Batch:
     """Keep later batches of this invocation from overtaking the batch's unsettled records."""
     # Only ``entrypoint`` can ensure that the records behind these are delivered again.
     if (unsettled := batch.unsettled()) and source and source.is_from_stream:
-        batch.budget.shared.leave(batch.records, unsettled)
+        batch.budget.handler_state.leave(batch.records, unsettled)
     return batch
 
 

@@ -26,7 +26,7 @@ DRAIN_FACTOR = 2
 SKEW_MS = 60_000
 """A hold outlasts its work by this margin, because another machine's clock evaluates it."""
 BATCH_HOLDER = "batch#"
-"""The prefix of a hold's owner ID if a Lambda batch owns it. Other owner IDs are hexadecimal."""
+"""The prefix of ``holder`` if a Lambda batch holds the key. Other holders have hexadecimal IDs."""
 
 
 def key_hash(key: str) -> str:

@@ -9,13 +9,13 @@ class TimeBudget:
     """Compares a batch's deadline with the duration of the handler's calls so far."""
 
     def __init__(
-        self, strategy: TimeoutStrategy, shared: HandlerState, *, is_first: bool = True
+        self, strategy: TimeoutStrategy, handler_state: HandlerState, *, is_first: bool = True
     ) -> None:
         self.timeout_strategy = strategy
         self.clock = strategy.clock
         self.deadline = strategy.deadline
         self.invocation = strategy.invocation
-        self.shared = shared
+        self.handler_state = handler_state
         self.is_first = is_first
         """Whether the batch has the invocation's first record, which starts however late it is."""
 
@@ -30,8 +30,8 @@ class TimeBudget:
     @property
     def longest_call_s(self) -> float:
         """The longest call of this handler. Until it has made one, that of the other handlers."""
-        if self.shared.longest_call_s is not None:
-            return self.shared.longest_call_s
+        if self.handler_state.longest_call_s is not None:
+            return self.handler_state.longest_call_s
         return 0.0 if self.is_first else self.invocation.longest_call_s
 
     @property
@@ -46,8 +46,8 @@ class TimeBudget:
         return deadline.answer_s if now_s < deadline.answer_s else (now_s + deadline.end_s) / 2
 
     def record_duration(self, ran_s: float) -> None:
-        if ran_s >= (self.shared.longest_call_s or 0.0):
-            self.shared.longest_call_s = ran_s
+        if ran_s >= (self.handler_state.longest_call_s or 0.0):
+            self.handler_state.longest_call_s = ran_s
             self.invocation.longest_call_s = max(self.invocation.longest_call_s, ran_s)
 
     def fits(self, end_s: float) -> bool:

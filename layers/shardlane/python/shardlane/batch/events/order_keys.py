@@ -46,7 +46,7 @@ class OrderKeys(NamedTuple):
         return schedule
 
 
-def assign_keys(
+def assign_and_look_up_keys(
     records: EventRecords, settlement: Settlement, key: KeyFunction | None, model: Any
 ) -> OrderKeys:
     """Set each record's order key, and read the parking lot if there is one."""

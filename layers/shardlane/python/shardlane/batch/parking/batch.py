@@ -11,7 +11,7 @@ from shardlane.batch.scheduling.results import Attempts
 from shardlane.batch.state import Batch
 from shardlane.clock import Clock
 from shardlane.errors import ParkingError, ProcessCrashed
-from shardlane.handling.limits.max_wait import BlockingRecord, has_time_to_wait, size_read_s
+from shardlane.handling.limits.max_wait import BlockingRecord, has_retries_to_wait, size_read_s
 from shardlane.handling.settlement import Settlement, is_late
 from shardlane.policy import Action, Verdict
 from shardlane.record import Record
@@ -168,7 +168,7 @@ class BatchParking:
             # Another worker may still be parking the first record behind its key.
             if not all(map(batch.is_parked, range(batch.first_unsettled, records.first_end))):
                 return None
-        if budget.shared.unsettled:
+        if budget.handler_state.unsettled:
             return None
         return BlockingRecord(start, is_first=False, has_time=self._has_time_to_wait(error))
 
@@ -181,7 +181,7 @@ class BatchParking:
         has_returned = self._first_replay < self._first_failed
         count = len(records.keys) if has_returned else records.first_end
         attempts = count * batch.policies.of(error).attempts
-        has_retries = has_time_to_wait(
+        has_retries = has_retries_to_wait(
             attempts_s=attempts * attempt_s, keys=records.first_end, timeout_s=timeout_s
         )
         return has_retries and batch.budget.fits(now_s + size_read_s(timeout_s))

@@ -192,6 +192,7 @@ def encode_hang(hung: HungRecord) -> dict[str, Any]:
         "is_outage": hung.is_outage,
         "has_waited": hung.was_postponed,
         "others_succeeded": hung.evidence is not Evidence.NONE,
+        # This stored name refers to a canary, and not to an early redrive.
         "probe_succeeded": hung.evidence is Evidence.CANARY,
     }
 

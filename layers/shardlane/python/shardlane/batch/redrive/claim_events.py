@@ -15,16 +15,16 @@ from shardlane.record import Record, stream_order
 MAX_EVENT_BYTES = 6_000_000
 """Lambda's payload limit of 6 MB."""
 _MARKER_BYTES = 128
-"""LotSizeQuota for the fields that a replay adds to each entry."""
+"""Room for the fields that a replay adds to each entry."""
 
-Results = dict[int, Exception | None]
+ClaimResults = dict[int, Exception | None]
 """The error, or None for a success, by index in the claim. Records not started are absent."""
 _Lane = tuple[tuple[int, int], deque[int]]
 """The stream position of a key's next record, and the indexes of its remaining records."""
 
 
 def events_of(
-    claimed: Sequence[Record], results: Results, batch_size: int, may_start: Callable[[], bool]
+    claimed: Sequence[Record], results: ClaimResults, batch_size: int, may_start: Callable[[], bool]
 ) -> Iterator[list[int]]:
     """Yield the indexes of each event's records, in stream order.
 
@@ -86,5 +86,5 @@ def _entry_bytes(record: Record, *, is_first_part: bool) -> int:
     return len(json.dumps(entry)) + _MARKER_BYTES
 
 
-def is_settled(results: Results, index: int) -> bool:
+def is_settled(results: ClaimResults, index: int) -> bool:
     return index in results and (results[index] is None or isinstance(results[index], Drop))

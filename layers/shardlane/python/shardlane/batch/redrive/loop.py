@@ -15,13 +15,13 @@ from shardlane.record import RawRecord, Record
 from shardlane.support.validation import check_integer
 
 if TYPE_CHECKING:
-    from shardlane.batch.redrive.claim_events import Results
+    from shardlane.batch.redrive.claim_events import ClaimResults
     from shardlane.handling.redrive import Redrive
     from shardlane.parking.keys import ParkedKey
     from shardlane.parking.redrive.scope import KeyScope
     from shardlane.telemetry import BatchMetrics
 
-    Send = Callable[[list[Record], Redrive], Results]
+    Send = Callable[[list[Record], Redrive], ClaimResults]
     """Passes the records of one claim to the function or its handler."""
 
 MAX_BATCH_SIZE = 10_000

@@ -11,7 +11,7 @@ from shardlane.batch.deadline.timeouts import report_redrive
 from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
-from shardlane.batch.redrive.claim_events import Results, events_of
+from shardlane.batch.redrive.claim_events import ClaimResults, events_of
 from shardlane.handling.limits.state import LimitState
 from shardlane.telemetry import log_recovered
 
@@ -38,15 +38,15 @@ class ParkedRecords:
     def process_replay(self, entries: list[RawRecord], replay: Replay, source: SourceEvent) -> None:
         """Process the parked records that ``entrypoint`` has sent through the function."""
         selected = replay.select(EventRecords(entries))
-        attempted: Results = {}
+        attempted: ClaimResults = {}
         try:
             attempted = self._process([record for _, record in selected], replay.run, source)
         finally:  # If the function catches an error, the records count as not started.
             replay.add_results([index for index, _ in selected], attempted, self.runner.policies)
 
-    def process_claim(self, claimed: list[Record], run: Redrive) -> Results:
+    def process_claim(self, claimed: list[Record], run: Redrive) -> ClaimResults:
         """Without ``entrypoint``, pass a claim directly to the handler."""
-        results: Results = {}
+        results: ClaimResults = {}
         for indexes in events_of(claimed, results, self.batch_size, run.may_start):
             attempted = self._process([claimed[index] for index in indexes], run, None)
             results |= {indexes[position]: error for position, error in attempted.items()}
@@ -54,7 +54,7 @@ class ParkedRecords:
 
     def _process(
         self, claimed: Sequence[Record], run: Redrive, source: SourceEvent | None
-    ) -> Results:
+    ) -> ClaimResults:
         batch = self._run_batch(claimed, run, source)
         outcome = batch.outcome()
         log_recovered(self.runner.logger, outcome)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.events.records import AGGREGATE_BASE64, EventRecords, marker_of
 from shardlane.batch.events.source import SOURCE, data_of, with_kinesis
-from shardlane.batch.redrive.claim_events import Results, events_of, is_settled
+from shardlane.batch.redrive.claim_events import ClaimResults, events_of, is_settled
 from shardlane.parking.redrive.hold import FunctionError
 from shardlane.policy import Action, Policies
 from shardlane.record import OURS, Record, stream_order
@@ -28,7 +28,7 @@ class Replay:
 
     def __init__(self, claimed: Mapping[int, Record], run: Redrive) -> None:
         self.run = run
-        self.results: Results = {}
+        self.results: ClaimResults = {}
         self.passed: set[int] = set()
         """The claimed records that the function passed on to the processor."""
         self._skipped: set[int] = set()
@@ -76,7 +76,9 @@ class Replay:
                 self._skip(index)
         return selected
 
-    def add_results(self, indexes: Sequence[int], attempted: Results, policies: Policies) -> None:
+    def add_results(
+        self, indexes: Sequence[int], attempted: ClaimResults, policies: Policies
+    ) -> None:
         """Combine results by position. A claimed record is settled only if all its parts are.
 
         ``policies`` are those of the processor that called the handler.
@@ -169,9 +171,9 @@ class ClaimSender:
         self._run = run
         self._policies = run.policies
         self._may_start = run.may_start
-        self._results: Results = {}
+        self._results: ClaimResults = {}
 
-    def send_all(self, batch_size: int) -> Results:
+    def send_all(self, batch_size: int) -> ClaimResults:
         for indexes in events_of(self._claimed, self._results, batch_size, self._may_start):
             self._send(indexes)
         return self._results

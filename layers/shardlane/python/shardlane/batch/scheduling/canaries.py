@@ -24,9 +24,9 @@ class Canaries:
         """Ask for a canary instead of stopping at a limit, and return whether one will run.
         Otherwise a burst of failures would block the healthy records that rule out an outage."""
         results, budget = self._results, self._results.budget
-        needs_success = results.settlement.limit_state.needs_success(outage=refusal.outage)
+        may_lift_limit = results.settlement.limit_state.would_success_help(outage=refusal.outage)
         can_help = (
-            (refusal.needs_successes or needs_success)
+            (refusal.needs_successes or may_lift_limit)
             and results.errors.keys().isdisjoint(self.positions)
             and budget.fits(budget.clock.monotonic_s() + 2 * ran_s)
             and (self.is_wanted or bool(self._untried()))

@@ -246,7 +246,7 @@ class BatchWorker:
         has_waited = self._clock_s() - batch.failing_since_s >= SOLO_CALL_AFTER_S
         if not (is_invalid or self.failures.policies.is_outage(error)):
             batch.split(call, len(call) // 2)
-        elif call[0].shard.is_redrive:  # ParkedBehind records wait in the lot, and not here.
+        elif call[0].shard.is_redrive:  # Parked records wait in the lot, and not here.
             batch.split(call, len(call) // 2 if batch.sink_works and not is_invalid else 1)
         elif is_invalid or (step is OutageStep.WAIT and not has_waited):
             batch.calls.appendleft(call)

@@ -11,11 +11,12 @@ makes these checks, in this order:
    remaining checks, unless its error is an outage. Otherwise those checks could use up the
    mapping's retries, and Lambda would discard the batch.
 4. A large lot (``lot_size``), during a long run of failures (``history``). Without it, a broken
-   deployment would move the whole stream into the lot, from which records return slowly.
+   deployment would move the whole stream into the lot, from which records return slowly. It
+   applies only to recent records with an unexplained error, and only if there is time to wait.
 5. The credit of the process (``credit``). Without it, an outage would park every key, although the
    stream is the better place for records to wait.
 
-``LimitState`` holds what the checks remember between batches. Before a Lambda batch stops at a
-refused record, it tries a record of another key (``batch/scheduling/canaries.py``), because a
-success lifts checks 4 and 5.
+``LimitState`` holds what a process remembers between batches, and the parking table counts refused
+deliveries. Before a Lambda batch stops at check 4 or 5, it may try a record of another key
+(``batch/scheduling/canaries.py``), because a success lifts those limits.
 """

@@ -41,7 +41,7 @@ MAX_WAITING_TIMEOUTS = 18
 """A batch whose attempts take more timeouts may need the mapping's retries for itself."""
 
 
-def has_time_to_wait(*, attempts_s: float, keys: int, timeout_s: float) -> bool:
+def has_retries_to_wait(*, attempts_s: float, keys: int, timeout_s: float) -> bool:
     """Return whether the mapping's retries leave room for a wait, in addition to the deliveries
     that make attempts for ``attempts_s`` and park ``keys`` keys."""
     return attempts_s + keys * PARKING_S <= MAX_WAITING_TIMEOUTS * timeout_s

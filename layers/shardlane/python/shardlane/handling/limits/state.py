@@ -31,6 +31,6 @@ class LimitState:
             self.history.add_successes(count)
             self.credit.earn(count)
 
-    def needs_success(self, *, outage: bool) -> bool:
+    def would_success_help(self, *, outage: bool) -> bool:
         """Return whether another key's success could end the refusal of such a failure."""
         return self.credit.is_short(outage=outage) or self.history.is_in_long_run
