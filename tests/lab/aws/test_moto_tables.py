@@ -89,6 +89,7 @@ def history():
         return responses + [response_of(client.scan, TableName=table) for table in SCHEMAS]
 
 
+@pytest.mark.long("it repeats its requests with an unpatched moto")
 def test_responses_equal_those_of_unpatched_moto(monkeypatch):
     moto_tables.install()
     patched = history()

@@ -51,6 +51,7 @@ def test_it_can_fail(kinesis_mapping):
 """
 
 
+@pytest.mark.long("it runs pytest in a project of its own")
 def test_plugin_works_in_an_external_project(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP, encoding="utf-8")
     (tmp_path / "test_app.py").write_text(TESTS, encoding="utf-8")

@@ -209,6 +209,7 @@ class Stream(Ledger):
         self.insert(records)
 
 
+@pytest.mark.long("it tries many generated inputs")
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("unique_keys", [False, True])
 def test_no_record_is_lost_or_reordered(policy, unique_keys):

@@ -281,6 +281,7 @@ def test_a_record_behind_a_rejected_one_is_parked_with_a_warning(caplog):
     assert "unique_keys=True" in caplog.text
 
 
+@pytest.mark.long("it tries many generated inputs")
 @pytest.mark.parametrize("method", ["insert", "insert_async"])
 @pytest.mark.parametrize("workers", [1, 4])
 def test_unique_keys_keeps_order_in_a_sink_that_accepts_part_of_a_call(workers, method):

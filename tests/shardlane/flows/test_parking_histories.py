@@ -68,6 +68,7 @@ def test_an_earlier_release_runs_beside_this_one(release, seed, dynamodb):
     assert world.steps[release]
 
 
+@pytest.mark.long("it runs many seeded histories")
 def test_redrives_that_die_repeat_only_the_records_that_they_had_not_deleted() -> None:
     worlds = [varied(seed, MemoryParkingStore(), FIRE) for seed in range(20)]
     for seed, world in enumerate(worlds):

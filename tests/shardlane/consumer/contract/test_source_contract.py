@@ -62,6 +62,7 @@ def test_a_start_at_the_horizon_delivers_every_record_once_and_in_order(kind: Ki
     assert play(kind, scene) == numbers(400)
 
 
+@pytest.mark.long("it waits for real polls and reconnections")
 def test_a_start_at_latest_skips_earlier_records(kind: Kind) -> None:
     async def scene(staged: Scene) -> list[str]:
         staged.put_all("old")
@@ -217,6 +218,7 @@ FAULTS = {
 """Of the call that reads."""
 
 
+@pytest.mark.long("it waits for real polls and reconnections")
 @pytest.mark.parametrize("name", FAULTS)
 def test_read_faults_do_not_lose_repeat_or_reorder_records(kind: Kind, name: str) -> None:
     fault = replace(FAULTS[name], operation=kind.reading)

@@ -19,7 +19,12 @@ def played(seed: int) -> Result:
     return play(drawn(seed))
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, BLOCK))
+LONG = pytest.mark.long("it runs many seeded histories")
+
+
+@pytest.mark.parametrize(
+    "first", [0, *(pytest.param(first, marks=LONG) for first in range(BLOCK, SEEDS, BLOCK))]
+)
 def test_random_histories_keep_the_contract(first: int) -> None:
     for seed in range(first, first + BLOCK):
         assert played(seed).breach is None, breach_of(drawn(seed))
