@@ -3,11 +3,8 @@
 import os
 import re
 import sys
-import tempfile
-import time
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import django
@@ -21,7 +18,7 @@ from django.db import models, transaction
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
-from bench.databases import HOST, PRODUCTS, Database
+from bench.databases import HOST
 from shardlane import FailurePolicy, KeyedBatchProcessor, Record
 from shardlane.consumer import by_key, workers
 from tests.e2e.docs.blocks import ROOT
@@ -35,6 +32,7 @@ from tests.e2e.docs.database_recipes import (
 from tests.support.aborted_transaction import reports
 from tests.support.entries import Context, reported, sequence
 from tests.support.parking_function import Deployment, event_from
+from tests.support.postgresql import postgresql
 
 GUIDE = (ROOT / "docs/guides/lambda.md").read_text("utf-8")
 RECIPES = dict(re.findall(r"^\| ([^|,]+)[^|]* \| `(with [^`]+:)`", GUIDE, re.M))
@@ -54,18 +52,8 @@ def recipe(marker):
 
 @pytest.fixture(scope="module")
 def port():
-    product = PRODUCTS["postgresql"]
-    with tempfile.TemporaryDirectory() as folder:
-        server = Database(product, Path(folder), use_sqlalchemy=False)
-        server.start()
-        try:
-            for _ in range(600):
-                with suppress(psycopg.OperationalError), product.connect(server.port):
-                    break
-                time.sleep(0.1)
-            yield server.port
-        finally:
-            server.stop(product.shutdown)
+    with postgresql() as number:
+        yield number
 
 
 @pytest.fixture(scope="module")

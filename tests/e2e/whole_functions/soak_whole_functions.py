@@ -4,16 +4,11 @@
 """
 
 import asyncio
-import tempfile
-import time
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext
 from itertools import product
-from pathlib import Path
 
-import psycopg
 import pytest
 
-from bench.databases import PRODUCTS, Database
 from tests.e2e.whole_functions.incident import (
     FAULTS,
     FUNCTIONS,
@@ -22,6 +17,7 @@ from tests.e2e.whole_functions.incident import (
     check_progress,
     run_all,
 )
+from tests.support.postgresql import postgresql
 
 MAPPINGS = [(False, True), (True, True), (False, False)]
 """Whether the mapping bisects, and whether the runtime enforces timeouts."""
@@ -38,22 +34,6 @@ CASES = [
     for mapping in (MAPPINGS if fault == "hang" else MAPPINGS[:1])
     if (calls, policy) != ("single", POLICIES[0])
 ]
-
-
-@contextmanager
-def postgresql():
-    server = PRODUCTS["postgresql"]
-    with tempfile.TemporaryDirectory() as folder:
-        database = Database(server, Path(folder), use_sqlalchemy=False)
-        database.start()
-        try:
-            for _ in range(600):
-                with suppress(psycopg.OperationalError), server.connect(database.port):
-                    break
-                time.sleep(0.1)
-            yield database.port
-        finally:
-            database.stop(server.crash)
 
 
 @pytest.fixture(scope="module")
