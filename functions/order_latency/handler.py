@@ -26,14 +26,14 @@ from shardlane.measurement.latency import (
 )
 from shardlane.telemetry import BatchMetrics
 
-LABEL = os.environ["LABEL"]
+LABEL = os.environ.get("LABEL") or "order-latency"
 """The name of this consumer in samples and metric dimensions, such as ``lambda-efo``."""
 LOG_KEYS = os.environ.get("LOG_KEYS") == "true"
 """Whether to log partition keys, which can contain personal data."""
 
-# Powertools reads the service name, metrics namespace and log level from environment variables.
+# Powertools reads the service name and the log level from environment variables.
 logger = Logger(location=None)
-metrics = Metrics()
+metrics = Metrics(namespace=os.environ.get("POWERTOOLS_METRICS_NAMESPACE") or "Shardlane")
 metrics.set_default_dimensions(label=LABEL)
 processor = KeyedBatchProcessor(
     workers=int(os.environ.get("WORKERS", "1")),
@@ -49,6 +49,7 @@ clock = SystemClock()
 @logger.inject_lambda_context
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     """Returns a partial batch response with the first sequence number to retry, if any."""
+    invoked_ms = clock.wall_ms()  # The latency must not include the read of the parking table.
     records = event.get("Records") if isinstance(event, dict) else None
     if not isinstance(records, list):
         raise BadEvent("the event has no Records list; expected an event from a Kinesis mapping")
@@ -59,8 +60,10 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     redriven = are_redriven(records)
 
     def record_handler(record: Record) -> None:
-        recv_ms = clock.wall_ms()
+        called_ms = clock.wall_ms()
         payload = load_payload_of(record)
+        # An experiment with a slow handler also measures the wait within the batch.
+        recv_ms = called_ms if payload.handle_ms else invoked_ms
         sample = sample_of(
             record, payload, label=LABEL, recv_ms=recv_ms, batch=len(records), redriven=redriven
         )

@@ -15,7 +15,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
 from shardlane.batch.embedded import process_on_running_loop
 from shardlane.batch.host import Host
-from shardlane.measurement.latency import are_redriven
+from shardlane.measurement.latency import are_redriven, load_payload_of
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
 from shardlane.telemetry import BatchMetrics
@@ -165,6 +165,7 @@ class ParkingOrderLatency:
 
         @processor.entrypoint
         def function(event: Any, context: Any) -> Any:
+            invoked_ms = environment.wall_ms()
             entries = event["Records"]
             redriven = are_redriven(entries)
 
@@ -172,7 +173,8 @@ class ParkingOrderLatency:
                 now_ms = environment.wall_ms()
                 if self._rejects(record, now_ms):
                     raise ValueError("the handler rejects this key")
-                await receiver.handle(record, len(entries), now_ms, redriven=redriven)
+                recv_ms = now_ms if load_payload_of(record).handle_ms else invoked_ms
+                await receiver.handle(record, len(entries), recv_ms, redriven=redriven)
 
             return process_partial_response(event, record_handler, processor, context)
 

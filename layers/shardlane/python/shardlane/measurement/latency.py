@@ -76,7 +76,7 @@ def sample_of(
 ) -> dict[str, Any]:
     """Returns the latency sample of one record.
 
-    ``label`` names the consumer, ``recv_ms`` is when its handler was called, and ``batch`` is the
+    ``label`` names the consumer, ``recv_ms`` is when it received the record, and ``batch`` is the
     number of records in the batch. ``redriven`` marks a record that came from the parking lot.
     """
     return {
