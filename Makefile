@@ -137,6 +137,7 @@ lock: setup ## Update the pinned dependencies of the project and the emulator
 	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab --extra prometheus \
 	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
 	  --custom-compile-command "make lock" --output-file requirements.txt
+	@printf '%s\n' '-e .' '-e ./lab' >> requirements.txt
 	@printf '%s\n' ministack==1.5.33 boto3 | $(BIN)/uv pip compile --universal --quiet --no-annotate - \
 	  --custom-compile-command "make lock" --output-file tools/emulator_requirements.txt
 

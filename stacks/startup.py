@@ -47,5 +47,8 @@ def _use_environment_with_the_cdk() -> None:
         return
     python = ROOT / ".venv" / "bin" / "python"
     if not python.exists() or Path(sys.prefix) == python.parent.parent:
-        sys.exit("error: aws-cdk-lib is not installed: run `make setup`")
+        sys.exit(
+            "error: aws-cdk-lib is not installed: run `make setup`, "
+            "or `pip install -r requirements.txt` in your own virtual environment"
+        )
     os.execv(python, [str(python), *sys.argv])

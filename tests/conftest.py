@@ -16,7 +16,7 @@ import pytest
 from hypothesis import settings
 
 if find_spec("shardlane_lab") is None:
-    pytest.exit("Install this repository's packages first: pip install --no-deps -e . -e lab")
+    pytest.exit("Install this repository's packages first: pip install -r requirements.txt")
 
 from tests.stacks.cloud_assembly import synthesized_once
 

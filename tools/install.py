@@ -15,7 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("-e", ".", "-e", "lab")
+REBUILD = ("--reinstall-package", "shardlane", "--reinstall-package", "shardlane-lab")
+"""Unlike pip, uv would keep its copies of the version and the constructs after they change."""
 CLIENTS = ROOT / ".venv" / "clients"
 """The clients have their own virtual environment, because they need another botocore version."""
 
@@ -42,11 +43,10 @@ def with_pip(python: Path, what: Iterable[str]) -> bool:
 def install_python(install: Install) -> bool:
     here = Path(sys.executable)
     clients = CLIENTS / "bin" / "python"
-    return (
-        install(here, ("-r", "requirements.txt"))
-        and install(here, ("--no-deps", *PACKAGES))
-        and install(clients, ("-r", "tests/lab/kinesis/contract/requirements-clients.txt"))
-    )
+    options = REBUILD if install is with_uv else ()
+    if not install(here, ("-r", "requirements.txt", *options)):
+        return False
+    return install(clients, ("-r", "tests/lab/kinesis/contract/requirements-clients.txt"))
 
 
 def install_javascript() -> bool:
