@@ -63,6 +63,12 @@ def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         action="store_true",
         help="move the event's timestamps so that its newest record has just arrived",
     )
+    parser.add_argument(
+        "--print-event",
+        action="store_true",
+        help="print the prepared event instead of running the function, such as for "
+        "`aws lambda invoke`; the app is read only with --key",
+    )
     add_app(parser)
     parser.set_defaults(execute=execute_invoke)
 
@@ -82,8 +88,11 @@ def execute_invoke(given: argparse.Namespace) -> int:
 
     # The file is checked before synthesis, which is slow.
     content = read_event(given.event) if given.key is None else read_payload(given.event)
-    if given.now and isinstance(content, dict):
-        arrived_at(content, 0)
+    if isinstance(content, dict):
+        event = arrived_at(content, time.time() * 1000) if given.now else content
+        if given.print_event:
+            print(json.dumps(event))
+            return 0
     if given.assembly is None:
         _note("Synthesizing the CDK app …")
     folder = assembly_folder(given)
@@ -91,6 +100,10 @@ def execute_invoke(given: argparse.Namespace) -> int:
     if given.assembly is None:
         _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
     function = find_function(deployed, folder, given.function)
+    stream = next((each.stream for each in deployed.mappings_of(function.name)), "stream")
+    if given.print_event and isinstance(content, bytes):
+        print(json.dumps(event_of(content, given.key, stream, time.time() * 1000)))
+        return 0
     report([function], given.assembly, given.context or ())
     report_skipped_dependencies(deployed)
 
@@ -98,8 +111,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
         if isinstance(content, dict):
             return arrived_at(content, now_ms) if given.now else content
         _note(f"Sending one record: {counted(len(content), 'byte')}, {kind_of(content)}.")
-        streams = (each.stream for each in deployed.mappings_of(function.name))
-        return event_of(content, given.key, next(streams, "stream"), now_ms)
+        return event_of(content, given.key, stream, now_ms)
 
     alone = replace(deployed, functions=(function,), mappings=(), schedules=())
     result = asyncio.run(_invoked(alone, event_at))
