@@ -180,8 +180,8 @@ def read_poison(folder: Path) -> PoisonFigures:
 def poison_finding(figures: PoisonFigures) -> str:
     of = {each.policy: each for each in figures.policies}
     return (
-        f"One bad record delayed {of['park'].keys_held_up} keys with shardlane "
-        f"and {count_text(of['powertools'].held_up)} with Powertools."
+        f"In a simulation, one bad record delayed {of['park'].keys_held_up} keys with "
+        f"the shardlane park policy and {count_text(of['powertools'].held_up)} with Powertools."
     )
 
 
@@ -191,11 +191,11 @@ def poison_harm(figures: PoisonFigures) -> str:
     if theirs.repeated is None:
         return (
             f"Powertools caused {_count(theirs.duplicates)} duplicates; "
-            f"shardlane caused {_count(ours.duplicates)}."
+            f"the park policy caused {_count(ours.duplicates)}."
         )
     return (
         f"Powertools processed {_count(theirs.repeated)} healthy records more than once "
-        f"(up to {theirs.most_effects} times); shardlane repeated {_count(ours.repeated)}."
+        f"(up to {theirs.most_effects} times); the park policy repeated {_count(ours.repeated)}."
     )
 
 
