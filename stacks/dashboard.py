@@ -12,6 +12,7 @@ from aws_cdk import aws_sqs as sqs
 from stacks.console_url import add_console_url
 from stacks.constructs.alarms import AlarmGroup
 from stacks.constructs.dashboard import (
+    WIDTH,
     SectionedDashboard,
     failure_graphs,
     graph,
@@ -25,6 +26,9 @@ from stacks.constructs.metrics import PERIOD, Watched, metric, worker_metric
 from stacks.settings import StageSettings
 from stacks.stage import StageConfig
 
+LATENCY_TITLES = {"ArrivalToReceive": "Arrival to receive", "SendToArrival": "Send to arrival"}
+LATENCY_WIDTH = WIDTH // 4
+"""The four latency graphs share the first row."""
 SUM, MAX, MIN = "Sum", "Maximum", "Minimum"
 WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
     "Records per minute": (
@@ -77,21 +81,26 @@ class StageDashboard(SectionedDashboard):
         fan_out: Sequence[str],
         on_failure: sqs.IQueue | s3.IBucket,
     ) -> None:
-        """``consumers`` maps the functions' labels to their metrics, the standard one first.
-        ``fan_out`` names all stream consumers. The stack's alarms must already exist."""
+        """``consumers`` maps the functions' labels to their metrics. Only the two latency consumers
+        have latency and cost lines. ``fan_out`` names all stream consumers. The stack's alarms must
+        already exist."""
         settings = stage.settings
         # Dashboards are global, so the same stage in two Regions needs two names.
         name = settings.dashboard_name or f"{stage.prefix}-{stack.region}"
         super().__init__(stack, "Dashboard", name=name)
         watched = list(consumers.values())
         stream = watched[0].stream_name
+        measured = {"lambda-standard": settings.standard, "lambda-efo": settings.efo}
+        labels = [label for label in consumers if label in measured]
         self._section(
             "Latency",
-            _latency_graph(settings, list(consumers), ["p50"]),
-            _latency_graph(settings, list(consumers), ["p99", "p90"]),
-            iterator_age_graph(watched),
+            _latency_graph(settings, "ArrivalToReceive", labels, ["p50"]),
+            _latency_graph(settings, "ArrivalToReceive", labels, ["p99", "p90"]),
+            _latency_graph(settings, "SendToArrival", labels, ["p99", "p50"]),
+            iterator_age_graph(watched, LATENCY_WIDTH),
         )
         self._section("Parking lot", *parking_graphs(watched))
+        self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
         self._alarm_panel([each for each in stack.node.find_all() if isinstance(each, AlarmGroup)])
         self._section(
             "Failures",
@@ -99,9 +108,8 @@ class StageDashboard(SectionedDashboard):
             *queue_graphs(on_failure),
         )
         self._section("Throughput", *throughput_graphs(stream, watched, fan_out))
-        self._section("Throttles", *throttle_graphs(stream, watched, fan_out))
-        memory_mb = [settings.standard.memory_mb, settings.efo.memory_mb]
-        self._section("Cost", _cost_graph(watched, memory_mb))
+        memory_mb = [measured[label].memory_mb for label in labels]
+        self._section("Cost", _cost_graph([consumers[label] for label in labels], memory_mb))
         if settings.worker.image:
             self._section("Workers", *_worker_graphs(stream, stage.worker_name))
         CfnOutput(stack, "DashboardName", value=name)
@@ -110,13 +118,13 @@ class StageDashboard(SectionedDashboard):
 
 
 def _latency_graph(
-    settings: StageSettings, labels: Sequence[str], percentiles: Sequence[str]
+    settings: StageSettings, name: str, labels: Sequence[str], percentiles: Sequence[str]
 ) -> cloudwatch.GraphWidget:
     """Shows all consumers on one axis."""
     lines = [
         metric(
             settings.metrics_namespace,
-            "ArrivalToReceive",
+            name,
             {"service": settings.service_name, "label": label},
             label=label if len(percentiles) == 1 else f"{label} {percentile}",
             statistic=percentile,
@@ -124,7 +132,8 @@ def _latency_graph(
         for percentile in percentiles
         for label in labels
     ]
-    return graph(f"Arrival to receive (ms): {' and '.join(percentiles)}", lines)
+    title = f"{LATENCY_TITLES[name]} (ms): {' and '.join(percentiles)}"
+    return graph(title, lines, width=LATENCY_WIDTH)
 
 
 def _cost_graph(consumers: Sequence[Watched], memory_mb: Sequence[int]) -> cloudwatch.GraphWidget:

@@ -12,6 +12,7 @@ from pydantic import ValidationError
 
 from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps, Policy
 from stacks.constructs.function import ConsumerFunction
+from stacks.errors import SettingsError
 from stacks.settings import ConsumerSettings, settings_error
 from stacks.shared import SharedResources
 from stacks.stage import StageConfig
@@ -38,10 +39,15 @@ def add_latency_consumer(
     names: FunctionNames | None = None,
 ) -> KeyedConsumer:
     """Adds ``functions/order_latency`` with an event source mapping that reads from ``source``."""
+    if kind not in ("standard", "efo"):
+        raise SettingsError(
+            f"kind must be standard or efo, got {kind!r}. To add another consumer, see "
+            "docs/getting-started/deploy.md#add-your-own-consumer"
+        )
     stack, stage, name, label = shared.stack, shared.stage, kind.capitalize(), f"lambda-{kind}"
     settings = stage.settings.standard if kind == "standard" else stage.settings.efo
     mapping = _mapping_props(stage, kind, settings)
-    function = _add_function(
+    function = add_function(
         shared,
         "order_latency",
         names or _names_for_position(stack, name, settings.function_name, mapping),
@@ -79,7 +85,7 @@ def add_load_function(
     shared: SharedResources, stream: kinesis.IStream, names: FunctionNames | None = None
 ) -> None:
     """Adds ``functions/load``, which writes an experiment's records from inside the Region."""
-    load = _add_function(
+    load = add_function(
         shared,
         "load",
         names or FunctionNames("Load"),
@@ -93,7 +99,7 @@ def add_load_function(
     CfnOutput(shared.stack, "LoadFunctionName", value=load.function.function_name)
 
 
-def _add_function(
+def add_function(
     shared: SharedResources,
     folder: str,
     names: FunctionNames,
@@ -103,6 +109,7 @@ def _add_function(
     environment: dict[str, str],
     reserved_concurrency: int | None = None,
 ) -> ConsumerFunction:
+    """Adds ``functions/<folder>/handler.py`` with the stage's layers, a role and a log group."""
     stage, settings = shared.stage, shared.stage.settings
     return ConsumerFunction(
         shared.stack,
@@ -112,7 +119,7 @@ def _add_function(
         memory_mb=memory_mb,
         timeout_s=timeout_s,
         layers=shared.layers,
-        environment=environment | {"POWERTOOLS_SERVICE_NAME": settings.service_name},
+        environment={"POWERTOOLS_SERVICE_NAME": settings.service_name} | environment,
         architecture=settings.architecture,
         log_retention_days=settings.log_retention_days,
         log_group_name=names.log_group,

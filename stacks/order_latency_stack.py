@@ -33,6 +33,9 @@ class OrderLatencyStack(Stack):
         # The same handler, deployed twice. Each consumer has a function, a mapping and alarms.
         standard = add_latency_consumer(shared, "standard", source=orders.stream, alarms=alarms)
         efo = add_latency_consumer(shared, "efo", source=orders.for_lambda, alarms=alarms)
+        consumers = {"lambda-standard": standard.watched, "lambda-efo": efo.watched}
+
+        # Add your own consumers here: docs/getting-started/deploy.md#add-your-own-consumer
 
         StreamAlarms(orders, "Alarms", stream_name=orders.stream.stream_name, props=alarms)
 
@@ -44,7 +47,7 @@ class OrderLatencyStack(Stack):
         StageDashboard(
             self,
             stage,
-            consumers={"lambda-standard": standard.watched, "lambda-efo": efo.watched},
+            consumers=consumers,
             fan_out=[each.stream_consumer_name for each in (orders.for_lambda, orders.for_boto3)],
             on_failure=shared.on_failure,
         )

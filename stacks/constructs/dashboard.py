@@ -17,6 +17,7 @@ from .metrics import Watched, behind_latest, metric, stream_metric
 from .pause_checks import top_level_stack
 
 WIDTH = 24
+GRAPH_WIDTH = WIDTH // 3
 ALARMS_PER_LINE = 4
 MAPPING_COUNTS = {
     "FailedInvokeEventCount": "in failed invocations",
@@ -128,8 +129,10 @@ class ConsumerDashboard(SectionedDashboard):
         self._section("Throttles", *throttle_graphs(stream, [watched], fan_out))
 
 
-def iterator_age_graph(consumers: Sequence[Watched]) -> cloudwatch.GraphWidget:
-    return _by_consumer("Iterator age (ms)", consumers, Watched.iterator_age)
+def iterator_age_graph(
+    consumers: Sequence[Watched], width: int = GRAPH_WIDTH
+) -> cloudwatch.GraphWidget:
+    return _by_consumer("Iterator age (ms)", consumers, Watched.iterator_age, width)
 
 
 def throughput_graphs(
@@ -235,9 +238,13 @@ def percentile_graph(title: str, values: cloudwatch.Metric) -> cloudwatch.GraphW
 
 
 def _by_consumer(
-    title: str, consumers: Sequence[Watched], metric_of: Callable[[Watched], cloudwatch.Metric]
+    title: str,
+    consumers: Sequence[Watched],
+    metric_of: Callable[[Watched], cloudwatch.Metric],
+    width: int = GRAPH_WIDTH,
 ) -> cloudwatch.GraphWidget:
-    return graph(title, [metric_of(each).with_(label=each.consumer) for each in consumers])
+    lines = [metric_of(each).with_(label=each.consumer) for each in consumers]
+    return graph(title, lines, width=width)
 
 
 def graph(
@@ -245,14 +252,15 @@ def graph(
     left: Sequence[cloudwatch.IMetric],
     *,
     right: Sequence[cloudwatch.IMetric] = (),
+    width: int = GRAPH_WIDTH,
 ) -> cloudwatch.GraphWidget:
-    """Three graphs fit side by side, and further graphs wrap."""
+    """By default, three graphs fit side by side, and further graphs wrap."""
     axis = cloudwatch.YAxisProps(min=0, show_units=False)
     return cloudwatch.GraphWidget(
         title=title,
         left=list(left),
         right=list(right),
-        width=WIDTH // 3,
+        width=width,
         left_y_axis=axis,
         right_y_axis=axis if right else None,
     )

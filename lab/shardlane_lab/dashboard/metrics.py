@@ -96,9 +96,7 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
         for row in run.statistics
     ]
     names = {row.name for row in rows}
-    lacking = [
-        each for each in wanted if each.name == "ArrivalToReceive" and each.name not in names
-    ]
+    lacking = [each for each in wanted if each.name not in names]
     rows += per_minute(_sampled(run, lacking), run.record.started_ms)
     last = max((row.minute for row in rows), default=0)
     minutes = max(last + 1, round(run.record.seconds / 60))
@@ -109,14 +107,17 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
 
 
 def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
-    """Derives the latency metric from the samples, because simulated functions do not publish
-    it. Like the deployed functions, it leaves out redriven records."""
-    where = {dict(each.dimensions)["label"]: each for each in lacking}
+    """Derives the latency metrics from the samples, because simulated functions do not publish
+    them. Like the deployed functions, it leaves out redriven records."""
+    where = {(each.name, dict(each.dimensions).get("label")): each for each in lacking}
     for sample in run.samples:
-        if sample.label in where and not sample.redriven:
-            metric, taken_ms = where[sample.label], sample.arrival_to_receive_ms
-            named = (metric.namespace, metric.name, metric.dimensions)
-            yield Datum(*named, taken_ms, sample.recv_ms, "Milliseconds")
+        for name, taken_ms in (
+            ("ArrivalToReceive", sample.arrival_to_receive_ms),
+            ("SendToArrival", sample.send_to_arrival_ms),
+        ):
+            if not sample.redriven and (metric := where.get((name, sample.label))):
+                named = (metric.namespace, metric.name, metric.dimensions)
+                yield Datum(*named, taken_ms, sample.recv_ms, "Milliseconds")
 
 
 MAX_MINUTES = 180

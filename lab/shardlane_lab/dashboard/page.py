@@ -181,7 +181,8 @@ def _graph(
 
     with styled():
         two = any(line.axis == "right" for line, _ in lines)
-        figure, left = blank((410, 170), left=54, right=54 if two else 14, bottom=22)
+        width = 410 if widget.width >= 8 else 300  # Scaling a plot down would shrink its labels.
+        figure, left = blank((width, 170), left=54, right=54 if two else 14, bottom=22)
         axes = {"left": left, "right": left.twinx() if two else left}
         for place, (line, values) in enumerate(lines):
             stroke = series_stroke(place)
