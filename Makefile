@@ -1,4 +1,4 @@
-# One command per job. `make` alone lists them.
+# Run `make` without a target to list the commands.
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 
@@ -15,7 +15,7 @@ CLEAR := --clear
 .PHONY: $(INSTALLED)
 endif
 
-# Dozens of short processes run here: without compiled files each would compile its imports anew.
+# The targets start dozens of short processes. Without cached bytecode, each would recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
@@ -56,7 +56,7 @@ PYTEST := $(XDIST) -n 4
 test-long: setup ## Run the tests that are marked `long`
 	@$(PYTEST) -m long --durations 25
 
-# Pinned, so that a new CLI cannot fail CI. Raise it when aws-cdk-lib requires a later one.
+# The CDK CLI is pinned so that a new version cannot fail CI. Raise it when aws-cdk-lib requires a later one.
 test-deploy: export REHEARSAL_CDK_VERSION := 2.1149.0
 test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it and destroy it
 	@$(BIN)/python tools/rehearse.py --only default

@@ -45,7 +45,7 @@ class OrderStream(Construct):
             stream_mode=kinesis.StreamMode["ON_DEMAND" if on_demand else "PROVISIONED"],
             shard_count=None if on_demand else settings.shard_count,
             retention_period=Duration.hours(settings.stream_retention_hours),
-            # Left out, the CDK makes encryption depend on the region it is deployed to.
+            # If this is omitted, the CDK makes encryption depend on the Region.
             encryption=kinesis.StreamEncryption.KMS if key else kinesis.StreamEncryption.MANAGED,
             encryption_key=key,
             removal_policy=removal,

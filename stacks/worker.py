@@ -1,4 +1,4 @@
-"""The long-running consumer in containers: tasks that share a stream's shards by leases."""
+"""Runs the worker as Fargate tasks, which use leases to share a stream's shards."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from stacks.stream import OrderStream
 
 STATUS_PORT = 8_080
 BUILT = "built"
-"""The setting's word for the image of ``deploy/Dockerfile``."""
-# A lease is taken, renewed, checkpointed and released by conditional writes; the whole table is
-# read to see who holds what. ConditionCheckItem: parking is refused to who has lost the shard.
+"""The value of ``worker.image`` that builds the image from ``deploy/Dockerfile``."""
+# A worker takes, renews, checkpoints and releases a lease with conditional writes, and scans the
+# table to find the owners. ConditionCheckItem prevents parking by a worker that lost its lease.
 HOLD_LEASES = [
     "dynamodb:ConditionCheckItem",
     "dynamodb:DeleteItem",
@@ -44,7 +44,7 @@ GET_HEALTH = (
 )
 NOT_ROOT = "65532:65532"
 RESERVE_S = 15
-"""Between the end of the drain and the container's end: final checkpoints and releases."""
+"""The time reserved after the drain to write the final checkpoints and release the leases."""
 _ECR = re.compile(
     r"(?P<account>\d{12})\.dkr\.ecr\.(?P<region>[a-z0-9-]+)\.amazonaws\.com(\.cn)?/"
     r"(?P<name>[a-z0-9._/-]+):(?P<tag>[A-Za-z0-9._-]+)"
@@ -115,7 +115,7 @@ class Worker(Construct):
             command=self._command(),
             user=NOT_ROOT,
             readonly_root_filesystem=True,
-            # SIGTERM, then this long to drain and to hand the shards over, then SIGKILL.
+            # The time between SIGTERM and SIGKILL, in which the worker hands over its shards.
             stop_timeout=Duration.seconds(worker.stop_timeout_s),
             health_check=self._health_check(),
             logging=ecs.LogDrivers.aws_logs(stream_prefix="worker", log_group=self.log_group),
@@ -142,8 +142,8 @@ class Worker(Construct):
         )
 
     def _image(self, sources: Path) -> ecs.ContainerImage:
-        """Built only when that is asked for, and then when it is deployed: synthesis needs no
-        Docker."""
+        """Returns the worker's image. The CDK builds a ``built`` image during deployment, so
+        synthesis does not need Docker."""
         image = self._worker.image or ""
         if image == BUILT:
             platform = ecr_assets.Platform
@@ -151,7 +151,7 @@ class Worker(Construct):
             return ecs.ContainerImage.from_asset(
                 str(sources),
                 file="deploy/Dockerfile",
-                # Left out, it would be that of the machine that deploys.
+                # The default is the platform of the machine that runs the deployment.
                 platform=platform.LINUX_ARM64 if arm64 else platform.LINUX_AMD64,
                 exclude=["*", "!deploy", "!layers", "!cli", "!stacks", "!examples",
                          "!pyproject.toml", "!README.md", "!LICENSE", "**/__pycache__",
@@ -243,15 +243,15 @@ class Worker(Construct):
             desired_count=self._worker.tasks,
             assign_public_ip=True,
             security_groups=[group],
-            # A new task takes its share before an old one leaves: shards are handed over, and
-            # none waits for a lease to run out.
+            # A new task starts before an old one stops, so shards are handed over without
+            # waiting for a lease to expire.
             min_healthy_percent=100,
             max_healthy_percent=200,
             circuit_breaker=ecs.DeploymentCircuitBreaker(rollback=True),
         )
 
     def _network(self) -> ec2.Vpc:
-        """Public subnets, because the worker only calls out: no NAT gateway to pay for."""
+        """Uses public subnets to avoid the cost of a NAT gateway. All traffic is outbound."""
         network = ec2.Vpc(
             self,
             "Network",

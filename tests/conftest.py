@@ -30,8 +30,8 @@ pytest.register_assert_rewrite(
     "tests.shardlane.parking.billing",
 )
 
-# A shell ignores Ctrl-C for what it starts in the background, and that is inherited; some tests
-# stop a run with it.
+# A shell's background jobs ignore SIGINT, and so do their child processes. Some tests stop a run
+# with that signal, so restore its handler.
 if threading.current_thread() is threading.main_thread():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -47,15 +47,15 @@ os.environ.update(
     AWS_EC2_METADATA_DISABLED="true",
 )
 
-# Each session of boto3 reads the SDK's data anew, for 0.3 s of CPU, and hundreds of tests make one.
+# Hundreds of tests create a boto3 session. Sharing the service models saves 0.3 s of CPU for each.
 botocore.session.create_loader = cache(botocore.session.create_loader)
 
-# The CDK looks over the templates of every process anew, for 7 s of CPU; tests/stacks/test_synth.py
-# asks it to, once.
+# The CDK's template validation takes 7 s of CPU in each process, so only
+# tests/stacks/test_synth.py runs it.
 os.environ["CDK_VALIDATION"] = "false"
 
-# The suite tries the same examples every time, so that a change is judged by itself; `make soak`
-# draws new ones.
+# Hypothesis generates the same examples in every run, so results are reproducible. `make soak`
+# generates new ones.
 settings.register_profile("suite", derandomize=True, deadline=None)
 EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "2000"))
 settings.register_profile("soak", max_examples=EXAMPLES, deadline=None)
@@ -64,7 +64,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "suite"))
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Keep the garbage collector away from the half million objects that collection creates."""
+    """Exclude the half million objects that test collection creates from garbage collection."""
     gc.disable()
     try:
         return (yield)
@@ -91,6 +91,6 @@ def _new_execution_environment() -> None:
 
 @pytest.fixture(scope="session")
 def assembly(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The app as it is deployed, except that the dependencies layer is not filled: that needs the
-    network. Functions find Powertools in the environment of the tests instead."""
+    """The synthesized app. Its dependencies layer is empty, because building it needs the network.
+    The functions import Powertools from the test environment instead."""
     return synthesized_once(tmp_path_factory)

@@ -93,7 +93,7 @@ def is_outage_ongoing(until_ms: float) -> bool:
 
 
 def source_of(entry: dict[str, Any]) -> str:
-    """Returns who invoked the function: the mapping, the redrive schedule or an operator."""
+    """Returns the function's caller: the mapping, the redrive schedule or an operator."""
     if "shardlane" not in entry:
         return "mapping"
     return "schedule" if entry["shardlane"].get("redrive", {}).get("keys") == "due" else "operator"

@@ -18,7 +18,10 @@ def adopt(
     source_arn: str,
     props: MappingProps,
 ) -> lambda_.EventSourceMapping:
-    """The mapping under its old logical ID. Raises ``ValueError`` for what would replace it."""
+    """Returns the mapping with its existing logical ID.
+
+    Raises ``ValueError`` if a setting would replace the mapping.
+    """
     before = {child.node.id for child in function.node.children}
     function.add_event_source(event_source)
     (found,) = (each for each in function.node.children if each.node.id not in before)

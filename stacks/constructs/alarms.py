@@ -45,7 +45,7 @@ LONGEST_SUBSCRIPTION_MIN = 5
 """A fan-out subscription ends after 5 minutes at most, and its consumer opens the next one."""
 LAG_WINDOW_MIN = 5
 WARM_UP_MIN = 15
-"""A new mapping or worker has published nothing yet, which must not count as silence."""
+"""A new mapping or worker has published nothing yet, which must not fire an alarm."""
 MAX_THROTTLES_PER_MIN = 10
 """The SDK's retries absorb a few throttled requests."""
 STUCK_AFTER_S = 300
@@ -156,7 +156,7 @@ def _resource(alarm: cloudwatch.Alarm) -> cloudwatch.CfnAlarm:
 
 
 def _counts_events(metric: cloudwatch.IMetric) -> bool:
-    """An alarm on a sum returns to OK when the events stop, whatever became of their records."""
+    """An alarm on a sum returns to OK when the events stop, even if their records were lost."""
     if isinstance(metric, cloudwatch.MathExpression):
         return all(map(_counts_events, metric.using_metrics.values()))
     return isinstance(metric, cloudwatch.Metric) and metric.statistic == "Sum"
@@ -459,7 +459,7 @@ class ConsumerAlarms(AlarmGroup):
         )
 
     def _paused(self, pause: Pause) -> None:
-        """Takes the place of ``dead``, in every account.
+        """Adds the alarm that replaces ``dead`` during a pause, in any account.
 
         A warm-up applies only to a new alarm. With another name here, a resume creates ``dead``
         again, so that it does not fire on the empty minutes of the pause.

@@ -17,7 +17,7 @@ from .pip_install import INSTALL_ARGUMENTS, PipBundle
 
 RUNTIME = lambda_.Runtime.PYTHON_3_13
 RUNTIMES = [RUNTIME, lambda_.Runtime.PYTHON_3_14]
-"""Of the layers, which hold plain Python only."""
+"""The runtimes that the layers support. The layers contain only pure Python."""
 LEFTOVERS = [
     "**/__pycache__",
     "**/*.pyc",
@@ -27,15 +27,15 @@ LEFTOVERS = [
     "**/.pytest_cache",
     "**/.DS_Store",
 ]
-"""Of running or installing Python beside the source. They differ from machine to machine, and so
-would change an asset's hash, and with it the function, at every deployment."""
+"""Files that tools generate in a source folder. They differ between machines, so they would change
+an asset's hash and update the function at every deployment."""
 
 
 class DependenciesLayer(lambda_.LayerVersion):
-    """What ``folder/requirements.txt`` pins, installed by pip when the app is synthesized.
+    """A layer with the packages in ``folder/requirements.txt``, which pip installs at synthesis.
 
-    The asset's hash is that of the source (the pins) and of ``command``: synthesizing again with
-    the same pins installs nothing, and a changed argument of pip counts as a change.
+    The asset's hash covers the requirements and ``command``, so pip runs again only if a
+    requirement or one of its own arguments changes.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class DependenciesLayer(lambda_.LayerVersion):
 
 
 class ConsumerFunction(Construct):
-    """The function, before anything invokes it: ``KeyedConsumer`` connects it to a stream."""
+    """A function with its role and log group. ``KeyedConsumer`` connects it to a stream."""
 
     def __init__(
         self,
@@ -116,8 +116,8 @@ class ConsumerFunction(Construct):
         )
 
     def _role(self) -> iam.Role:
-        """May write to its own log group, and nothing else. The managed policy for this,
-        AWSLambdaBasicExecutionRole, allows every log group of the account."""
+        """Returns a role that can write only to the function's log group. The managed policy
+        AWSLambdaBasicExecutionRole would allow every log group of the account."""
         role = iam.Role(self, "Role", assumed_by=iam.ServicePrincipal("lambda.amazonaws.com"))
         role.add_to_policy(
             iam.PolicyStatement(
@@ -129,5 +129,5 @@ class ConsumerFunction(Construct):
 
 
 def retain_days(group: logs.LogGroup, days: int) -> None:
-    """The L2 property takes an enumeration; the resource takes the number of days."""
+    """Sets the retention on the L1 resource, because the L2 property takes an enumeration."""
     cast(logs.CfnLogGroup, group.node.default_child).retention_in_days = days

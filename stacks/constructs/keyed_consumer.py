@@ -174,10 +174,10 @@ class KeyedConsumer(Construct):
         resource.maximum_batching_window_in_seconds = props.batching_window_s
         resource.parallelization_factor = props.parallelization_factor
         resource.maximum_retry_attempts = props.retries
-        # Leaving the age out would not do: an update without it keeps the age that there is.
+        # The age is always set, because an update that omits it keeps the previous value.
         resource.maximum_record_age_in_seconds = props.age_s
         resource.bisect_batch_on_function_error = props.bisect_on_error
-        # Without it the function's answer is not read: a partial failure would count as success.
+        # Without this, Lambda ignores the response and treats a partial failure as a success.
         resource.function_response_types = ["ReportBatchItemFailures"]
         resource.metrics_config = kind.MetricsConfigProperty(metrics=["EventCount"])
         resource.destination_config = kind.DestinationConfigProperty(
@@ -248,7 +248,7 @@ class KeyedConsumer(Construct):
         )
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
-        """A further stream gets its own alarm names, and does not repeat identical alarms."""
+        """An additional stream gets its own alarm names, and does not repeat identical alarms."""
         earlier = self._shared.alarms_named_like(Stack.of(self), self.part, props)
         if earlier:
             self.name += "-" + re.sub(r"[^A-Za-z0-9_-]", "_", self.node.id)

@@ -1,4 +1,4 @@
-"""The CloudWatch metrics that tell how a consumer does, each with its dimensions.
+"""The CloudWatch metrics of a consumer, with their dimensions.
 
 Sources: Lambda Developer Guide, "Types of metrics for Lambda functions"; Kinesis Developer Guide,
 "Monitoring the Amazon Kinesis Data Streams service with Amazon CloudWatch".
@@ -15,9 +15,9 @@ from .on_failure import OnFailureQueue
 from .pause import Pause
 
 PERIOD = Duration.minutes(1)
-"""Both services send a value a minute; a longer period would hide a peak."""
+"""Lambda and Kinesis publish one value per minute. A longer period would hide peaks."""
 OWN_NAMESPACE = "Shardlane"
-"""Of what a ``KeyedBatchProcessor`` and a long-running consumer write themselves."""
+"""The namespace of the metrics that ``KeyedBatchProcessor`` and the worker publish."""
 
 
 def metric(
@@ -28,8 +28,8 @@ def metric(
     label: str | None = None,
     statistic: str = "Sum",
 ) -> cloudwatch.Metric:
-    """``label`` names the line in a graph. An alarm's metric has none: with one, CloudFormation
-    would get an expression over metrics instead of a plain name with dimensions."""
+    """``label`` names the line in a graph. Omit it for an alarm, because the CDK would then
+    synthesize a metric query instead of a metric name with dimensions."""
     return cloudwatch.Metric(
         namespace=namespace,
         metric_name=name,
@@ -48,7 +48,7 @@ def stream_metric(
     label: str | None = None,
     statistic: str = "Sum",
 ) -> cloudwatch.Metric:
-    """Of a stream, or of one of its enhanced fan-out consumers, which has both names."""
+    """Returns a metric of a stream or, with ``consumer_name``, of an enhanced fan-out consumer."""
     dimensions = {"StreamName": stream_name}
     if consumer_name is not None:
         dimensions["ConsumerName"] = consumer_name
@@ -58,7 +58,7 @@ def stream_metric(
 def behind_latest(
     stream_name: str, consumer_name: str, *, label: str | None = None
 ) -> cloudwatch.Metric:
-    """Milliseconds that a fan-out consumer is behind: the only place where this shows while its
+    """Returns a fan-out consumer's lag in milliseconds. No other metric shows the lag while the
     function is not invoked."""
     name = "SubscribeToShardEvent.MillisBehindLatest"
     return stream_metric(name, stream_name, consumer_name, label=label, statistic="Maximum")
@@ -109,7 +109,7 @@ def queued_messages(queue_name: str) -> cloudwatch.MathExpression:
 def worker_metric(
     name: str, stream_name: str, application: str, *, label: str | None = None, statistic: str
 ) -> cloudwatch.Metric:
-    """One that a long-running consumer writes (``shardlane.consumer.EmbeddedMetricStats``)."""
+    """Returns a metric that the worker publishes (``shardlane.consumer.EmbeddedMetricStats``)."""
     dimensions = {"StreamName": stream_name, "Application": application}
     return metric(OWN_NAMESPACE, name, dimensions, label=label, statistic=statistic)
 

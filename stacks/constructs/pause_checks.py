@@ -45,7 +45,7 @@ class DeadAlarmCheck:
                 yield f"the export {each.node.path}"
 
     def _is_imported_by(self, stack: Stack) -> bool:
-        """A weak reference is no import, and does not keep the alarm from being replaced."""
+        """A weak reference is not an import, so it does not prevent the alarm's replacement."""
         top = top_level_stack(stack)
         return top is not top_level_stack(self._alarm) and any(
             "Fn::GetStackOutput" not in _resolved(top, each) for each in self._references_in(stack)

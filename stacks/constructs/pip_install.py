@@ -1,7 +1,7 @@
-"""Fills the dependencies layer with pip, for Lambda's platform, whatever machine runs it.
+"""Installs the packages of the dependencies layer for Lambda's platform, on any machine.
 
-Wheels only, pinned and hashed, so nothing is built and no container is needed. Everything that
-could differ between two runs is removed.
+pip installs only wheels that are pinned by hash, so it builds nothing and needs no container.
+Files that could differ between two installations are removed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PLATFORM_ARGUMENTS = (
 INSTALL_ARGUMENTS = ("install", "--require-hashes", "--no-compile", "--quiet", *PLATFORM_ARGUMENTS)
 
 COMPILED_SUFFIXES = frozenset({".so", ".pyd", ".dylib"})
-# Written by the installer about the installation; the licence and metadata files stay.
+# These files describe one installation. The license and the package metadata are kept.
 INSTALLER_NOTES = frozenset({"RECORD", "INSTALLER", "REQUESTED", "direct_url.json"})
 
 
@@ -47,16 +47,16 @@ def install(requirements: Path, target: Path) -> None:
 
 
 def clean(target: Path) -> None:
-    """Removes what two installations do not have in common.
+    """Removes the files that differ between installations.
 
-    Raises ``BundleError`` for a compiled file: the layer has to work on every architecture.
+    Raises ``BundleError`` for a compiled file, because the layer must work on every architecture.
     """
     compiled = sorted(compiled_files(target))
     if compiled:
         raise BundleError(
             f"the layer must be pure Python, got compiled files: {', '.join(map(str, compiled))}"
         )
-    shutil.rmtree(target / "bin", ignore_errors=True)  # scripts; their first line names this Python
+    shutil.rmtree(target / "bin", ignore_errors=True)  # Scripts contain the interpreter's path.
     for cache in list(target.rglob("__pycache__")):
         shutil.rmtree(cache)
     for folder in target.glob("*.dist-info"):
@@ -65,7 +65,7 @@ def clean(target: Path) -> None:
 
 
 def compiled_files(folder: Path) -> list[Path]:
-    """Files under ``folder`` that hold machine code, relative to it."""
+    """Returns the relative paths of the files in ``folder`` that contain machine code."""
     return [
         path.relative_to(folder)
         for path in folder.rglob("*")
@@ -75,7 +75,7 @@ def compiled_files(folder: Path) -> list[Path]:
 
 @jsii.implements(ILocalBundling)
 class PipBundle:
-    """The CDK's way to have a requirements file installed while it synthesizes."""
+    """Installs a requirements file during synthesis, as a local bundling step of the CDK."""
 
     def __init__(self, requirements: Path, interpreter: str | None = None) -> None:
         """With ``interpreter``, the result includes its bytecode."""
@@ -83,8 +83,8 @@ class PipBundle:
         self._interpreter = interpreter
 
     def try_bundle(self, output_dir: str, _options: Any = None, **_more: Any) -> bool:
-        """Always ``True`` or ``BundleError``: ``False`` would make the CDK ask for Docker and hide
-        why pip failed."""
+        """Returns ``True`` or raises ``BundleError``. Returning ``False`` would make the CDK fall
+        back to Docker and hide pip's error."""
         target = Path(output_dir) / "python"
         install(self._requirements, target)
         clean(target)
