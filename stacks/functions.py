@@ -106,7 +106,7 @@ def add_function(
     *,
     memory_mb: int,
     timeout_s: int,
-    environment: dict[str, str],
+    environment: dict[str, str] | None = None,
     reserved_concurrency: int | None = None,
 ) -> ConsumerFunction:
     """Adds ``functions/<folder>/handler.py`` with the stage's layers, a role and a log group."""
@@ -119,7 +119,7 @@ def add_function(
         memory_mb=memory_mb,
         timeout_s=timeout_s,
         layers=shared.layers,
-        environment={"POWERTOOLS_SERVICE_NAME": settings.service_name} | environment,
+        environment={"POWERTOOLS_SERVICE_NAME": settings.service_name} | (environment or {}),
         architecture=settings.architecture,
         log_retention_days=settings.log_retention_days,
         log_group_name=names.log_group,

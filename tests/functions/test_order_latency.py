@@ -8,12 +8,15 @@ import importlib.util
 import io
 import itertools
 import json
+import subprocess
+import sys
 from contextlib import redirect_stdout
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
+from moto.dynamodb.responses import DynamoHandler
 
 from shardlane import BadEvent
 from shardlane.measurement.latency import samples_in_text
@@ -31,10 +34,11 @@ _numbers = itertools.count()
 
 class FixedClock:
     def __init__(self) -> None:
+        self.now_ms = NOW_MS
         self.slept_s: list[float] = []
 
     def wall_ms(self) -> float:
-        return NOW_MS
+        return self.now_ms
 
     def sleep_s(self, seconds: float) -> None:
         self.slept_s.append(seconds)
@@ -179,6 +183,57 @@ def test_a_redriven_record_is_logged_but_not_in_the_latency_metrics(monkeypatch)
     marks = {sample["seq"]: sample.get("redriven") for sample in output.samples}
     assert marks == {0: None, 2: None, 3: None, 5: None, 4: True}
     assert len(output.values("ArrivalToReceive")) == len(output.values("SendToArrival")) == 4
+
+
+@pytest.mark.parametrize("policy", ["stop", "park"])
+def test_a_slow_table_adds_latency_only_to_records_with_handle_ms(policy, monkeypatch):
+    batch, respond = event("standard"), DynamoHandler.call_action
+    slow = {"seq": 2, "sent_ms": 1.0, "handle_ms": 5}
+    batch["Records"][2]["kinesis"]["data"] = base64.b64encode(json.dumps(slow).encode()).decode()
+
+    def respond_after_a_second(request):
+        function.clock.now_ms += 1_000
+        return respond(request)
+
+    with dynamodb_store():
+        function = Function(
+            monkeypatch,
+            FAILURE_POLICY=policy,
+            PARKING_TABLE=TABLE,
+            PARKING_CONSUMER="lambda-efo",
+            AWS_DEFAULT_REGION="eu-west-1",
+            WORKERS="4",
+        )
+        monkeypatch.setattr(DynamoHandler, "call_action", respond_after_a_second)
+        response, output = function(batch)
+    assert response == {"batchItemFailures": []}
+    received = {each["seq"]: each["recv_ms"] - NOW_MS for each in output.samples}
+    assert received == {0: 0, 1: 0, 2: 1_000}
+    assert sorted(output.values("ArrivalToReceive")) == [229, 429, 1_029]
+
+
+DIRECT_CALL = """
+import json, sys
+from functions.order_latency.handler import lambda_handler
+from tests.support.entries import Context
+json.dump(lambda_handler(json.load(sys.stdin), Context()), sys.stderr)
+"""
+
+
+def test_a_direct_call_requires_only_the_failure_policy(monkeypatch):
+    def call():
+        command, text = [sys.executable, "-c", DIRECT_CALL], json.dumps(event("efo"))
+        return subprocess.run(
+            command, cwd=ROOT, input=text, capture_output=True, text=True, check=False
+        )
+
+    for name in ENVIRON:
+        monkeypatch.delenv(name, raising=False)
+    assert "SettingsError: FAILURE_POLICY" in call().stderr
+    monkeypatch.setenv("FAILURE_POLICY", "stop")
+    done = call()
+    assert json.loads(done.stderr) == {"batchItemFailures": []}
+    assert Output(done.stdout).values("SendToArrival") == [71, 71, 71]
 
 
 def test_a_key_is_measured_in_order(function: Function) -> None:

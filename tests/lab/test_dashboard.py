@@ -254,6 +254,17 @@ def test_a_parked_key_shows_in_the_graphs_and_its_alarm_clears_after_the_fix(
         assert {each.key for each in handled if each.redriven} == {"key-3"}
 
 
+def test_the_preview_derives_send_to_arrival_from_the_samples(assembly, parked_key_run):
+    folder, run = parked_key_run
+    shown = read_dashboard(assembly)
+    (graph,) = (each for each in shown.widgets if each.title.startswith("Send to arrival"))
+    lines = drawn_lines(graph, run_metrics(assembly, folder, shown.metrics))
+    highest = {line.label: max(values.values()) for line, values in lines}
+    sampled = max(each.send_to_arrival_ms for each in run.samples if not each.redriven)
+    assert highest["lambda-efo p99"] == pytest.approx(sampled, abs=0.1)
+    assert highest["lambda-standard p50"] < sampled
+
+
 @pytest.mark.parametrize("form", ["text", "--markdown", "--json", "--html"])
 def test_the_report_says_that_its_p99_includes_redriven_records(
     form, parked_key_run, tmp_path, capsys

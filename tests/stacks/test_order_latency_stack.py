@@ -66,3 +66,16 @@ def test_the_first_graphs_compare_both_consumers_on_one_axis(dev):
         ("ArrivalToReceive", "lambda-standard", "p90", "left"),
         ("ArrivalToReceive", "lambda-efo", "p90", "left"),
     ]
+
+
+def test_latency_parking_and_throttles_have_one_row_each_above_the_alarms(dev):
+    body = json.loads(dev.resolved(dev.one(DASHBOARD).properties["DashboardBody"]))
+    rows = {}
+    for widget in body["widgets"]:
+        if widget["type"] != "text":
+            rows.setdefault(widget["y"], []).append(widget["properties"]["title"])
+    latency, parking, throttles, alarms, *_ = (rows[y] for y in sorted(rows))
+    assert latency[2:] == ["Send to arrival (ms): p99 and p50", "Iterator age (ms)"]
+    assert parking[0] == "Parked keys"
+    assert throttles[0] == "Stream throttles per minute"
+    assert alarms == ["Alarms"]

@@ -96,6 +96,16 @@ def test_make_test_runs_both_halves_and_fails_if_either_does(clone, fails):
     assert len(clone.callers_of("pytest")) == 2
 
 
+def test_make_lock_keeps_the_packages_of_this_repository_in_the_requirements(clone):
+    assert clone.make("setup")
+    (clone.folder / "tools").mkdir()
+    uv = '#!/bin/sh\nfor output; do :; done\necho boto3==1 > "$output"\n'
+    add_program(clone.folder / ".venv/bin", "uv", uv)
+    assert clone.make("lock")
+    for folder in (clone.folder, ROOT):
+        assert (folder / "requirements.txt").read_text().splitlines()[-2:] == ["-e .", "-e ./lab"]
+
+
 def test_missing_npm_is_named(tmp_path, monkeypatch):
     add_program(tmp_path, "node", "#!/bin/sh\necho v22.0.0\n")
     monkeypatch.setenv("PATH", str(tmp_path))

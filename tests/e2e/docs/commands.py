@@ -92,7 +92,7 @@ def _make(arguments):
 
 def _pip(arguments):
     assert arguments[0] == "install"
-    requirements = [each for each in arguments[1:] if each not in ("--upgrade", "--no-deps", "-e")]
+    requirements = [each for each in arguments[1:] if each != "--upgrade"]
     if requirements[0] == "-r":
         assert (ROOT / requirements[1]).is_file()
         return

@@ -1,6 +1,7 @@
 import base64
 import json
 import shlex
+import time
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,21 @@ def test_the_sample_event_of_the_readme_returns_the_partial_batch_failure_that_i
     assert json.loads(output.out) == shown
     assert len(shown["batchItemFailures"]) == 1
     assert "field seq is missing" in output.err
+
+
+def test_print_event_needs_no_app_and_moves_the_times_only_with_now(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    command = ["invoke", "order-latency-efo", str(EVENTS / "efo.json"), "--print-event"]
+    assert main(command) == 0
+    assert json.loads(capsys.readouterr().out) == json.loads((EVENTS / "efo.json").read_bytes())
+
+    before_s = int(time.time())
+    assert main([*command, "--now"]) == 0
+    newest = json.loads(capsys.readouterr().out)["Records"][-1]["kinesis"]
+    arrival_s, payload = newest["approximateArrivalTimestamp"], base64.b64decode(newest["data"])
+    assert before_s <= arrival_s <= time.time() + 1
+    assert arrival_s * 1000 - json.loads(payload)["sent_ms"] == pytest.approx(71, abs=2)
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_every_sample_event_has_data_that_kinesis_can_deliver():

@@ -48,6 +48,15 @@ def reported(app, capsys):
     return capsys.readouterr().err
 
 
+def test_print_event_wraps_a_payload_without_running_the_function(app, capsys):
+    write_files(app / "out/asset.code", {"app.py": b"raise RuntimeError"})
+    assert invoke(app, "--key", "bob", "--print-event") == 0
+    (record,) = json.loads(capsys.readouterr().out)["Records"]
+    assert record["kinesis"]["partitionKey"] == "bob"
+    assert base64.b64decode(record["kinesis"]["data"]) == ORDER.encode()
+    assert record["eventSourceARN"].endswith(":stream/orders")
+
+
 def test_a_payload_and_a_key_become_a_kinesis_event(app, capsys):
     assert invoke(app, "--key", "bob", "--now") == 0
     out, err = capsys.readouterr()

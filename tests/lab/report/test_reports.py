@@ -75,7 +75,7 @@ def test_the_page_shows_the_bad_record_and_the_distribution_before_any_table(pag
     assert [name for name, text in sections.items() if "exactly once" in text] == ["distribution"]
 
 
-@pytest.mark.parametrize(("folder", "headline"), [(0, "One bad record"), (1, "Median latency")])
+@pytest.mark.parametrize(("folder", "headline"), [(0, "In a simulation"), (1, "Median latency")])
 def test_a_page_of_one_folder_has_its_own_headline_and_no_broken_link(
     folders, tmp_path, folder, headline
 ):
