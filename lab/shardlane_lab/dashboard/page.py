@@ -213,6 +213,6 @@ def _graph(
                 span = (each.start - 0.5, each.stop - 0.5)
                 left.axvspan(*span, color=ALARM.stand_in, alpha=0.12, lw=0)
         left.set_xlim(-0.5, max(1, metrics.minutes) - 0.5)
-        left.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True, min_n_ticks=1))
+        left.xaxis.set_major_locator(MaxNLocator(nbins=width // 60, integer=True, min_n_ticks=1))
         left.xaxis.set_major_formatter(FuncFormatter(lambda minute, _: _clock(metrics, minute)))
         return svg(figure, name, f"{widget.title}, per minute")
