@@ -92,5 +92,9 @@ def _new_execution_environment() -> None:
 @pytest.fixture(scope="session")
 def assembly(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The synthesized app. Its dependencies layer is empty, because building it needs the network.
-    The functions import Powertools from the test environment instead."""
-    return synthesized_once(tmp_path_factory)
+    The functions import Powertools from the test environment instead.
+
+    The shard count, memory and batch size have their defaults, even if ``cdk.json`` changes them.
+    """
+    defaults = '{"memory_mb": null, "mapping": {"batch_size": null}}'
+    return synthesized_once(tmp_path_factory, shard_count="null", standard=defaults, efo=defaults)

@@ -139,3 +139,9 @@ def dev(synthesized: Synthesized) -> CloudAssembly:
 @pytest.fixture(scope="session")
 def prod(synthesized: Synthesized) -> CloudAssembly:
     return synthesized(stage="prod")
+
+
+@pytest.fixture(scope="session")
+def published(assembly: Path) -> CloudAssembly:
+    """The ``dev`` stage with the default shard count, memory and batch size."""
+    return CloudAssembly(assembly)

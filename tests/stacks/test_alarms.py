@@ -21,7 +21,7 @@ STREAM = frozenset({"StreamName"})
 FAN_OUT = frozenset({"StreamName", "ConsumerName"})
 PROCESSOR = frozenset({"consumer", "function"})
 PUBLISHED = {
-    "ArrivalToReceive": {"service", "label"},
+    **dict.fromkeys(("ArrivalToReceive", "SendToArrival"), frozenset({"service", "label"})),
     **dict.fromkeys(("IteratorAge", "DestinationDeliveryFailures", "Throttles"), FUNCTION),
     **dict.fromkeys(("Invocations", "Duration"), FUNCTION),
     **dict.fromkeys(("PolledEventCount", "FailedInvokeEventCount", "DroppedEventCount"), MAPPING),
@@ -183,7 +183,7 @@ def test_stage_without_an_email_address_has_no_topic_or_alarm_actions(dev: Cloud
     assert not [each for each in dev.of_type(ALARM) if "AlarmActions" in each.properties]
 
 
-@pytest.mark.parametrize("stage", ["dev", "prod"])
+@pytest.mark.parametrize("stage", ["published", "prod"])
 def test_the_stages_of_cdk_json_synthesize_without_warnings(stage, request):
     annotations = request.getfixturevalue(stage).annotations
     assert "aws:cdk:warning" not in annotations
@@ -230,15 +230,18 @@ def test_the_dashboard_shows_latency_lag_and_parked_keys_before_the_alarms(disti
     assert [each for each in titles if each.startswith("##") or each == "Alarms"] == [
         "## Latency",
         "## Parking lot",
+        "## Throttles",
         "Alarms",
         "## Failures",
         "## Throughput",
-        "## Throttles",
         "## Cost",
     ]
     above = titles.index("Alarms")
-    assert {"Iterator age (ms)", "Parked keys"} <= set(titles[:above])
-    assert len({each["y"] for each in widgets[:above] if each["type"] == "metric"}) == 2
+    assert {"Iterator age (ms)", "Parked keys", "Stream throttles per minute"} <= set(
+        titles[:above]
+    )
+    assert "Send to arrival (ms): p99 and p50" in titles[: titles.index("## Parking lot")]
+    assert len({each["y"] for each in widgets[:above] if each["type"] == "metric"}) == 3
 
 
 def test_every_dashboard_section_has_a_graph(otherwise: CloudAssembly) -> None:

@@ -59,7 +59,8 @@ def test_a_value_is_parsed_as_the_type_of_its_setting():
 
 
 def test_null_restores_a_default():
-    settings = dev(f"stream_arn={ARN}", "stream_name=null", "policy=null", "tags.stage=null")
+    names = ("stream_name", "shard_count", "policy", "tags.stage")
+    settings = dev(f"stream_arn={ARN}", *(f"{name}=null" for name in names))
     assert (settings.stream_arn, settings.policy) == (ARN, "park")
     assert settings.tags == {"application": "shardlane"}
 

@@ -7,6 +7,10 @@ STREAM_CONSUMER = "AWS::Kinesis::StreamConsumer"
 FUNCTION = "AWS::Lambda::Function"
 MAPPING = "AWS::Lambda::EventSourceMapping"
 DASHBOARD = "AWS::CloudWatch::Dashboard"
+CHANGED = (
+    "cdk.json differs from the setup of the published measurement. If you changed it on purpose, "
+    "change the expected value in this test."
+)
 
 
 def mapping_of(app, function_name):
@@ -19,7 +23,13 @@ def test_the_stream_is_provisioned_with_one_shard(dev):
     stream = dev.one(STREAM).properties
     assert stream["Name"] == "order-events"
     assert stream["StreamModeDetails"] == {"StreamMode": "PROVISIONED"}
-    assert stream["ShardCount"] == 1
+    assert stream["ShardCount"] == 1, CHANGED
+
+
+def test_both_functions_have_the_published_memory_and_batch_size(dev):
+    for name in ("order-latency-standard", "order-latency-efo"):
+        assert dev.one(FUNCTION, FunctionName=name).properties["MemorySize"] == 128, CHANGED
+        assert mapping_of(dev, name)["BatchSize"] == 100, CHANGED
 
 
 def test_two_consumers_are_registered_with_the_stream(dev):
@@ -66,16 +76,3 @@ def test_the_first_graphs_compare_both_consumers_on_one_axis(dev):
         ("ArrivalToReceive", "lambda-standard", "p90", "left"),
         ("ArrivalToReceive", "lambda-efo", "p90", "left"),
     ]
-
-
-def test_latency_parking_and_throttles_have_one_row_each_above_the_alarms(dev):
-    body = json.loads(dev.resolved(dev.one(DASHBOARD).properties["DashboardBody"]))
-    rows = {}
-    for widget in body["widgets"]:
-        if widget["type"] != "text":
-            rows.setdefault(widget["y"], []).append(widget["properties"]["title"])
-    latency, parking, throttles, alarms, *_ = (rows[y] for y in sorted(rows))
-    assert latency[2:] == ["Send to arrival (ms): p99 and p50", "Iterator age (ms)"]
-    assert parking[0] == "Parked keys"
-    assert throttles[0] == "Stream throttles per minute"
-    assert alarms == ["Alarms"]

@@ -115,10 +115,10 @@ def lint(assembly: CloudAssembly, capsys: pytest.CaptureFixture[str]) -> tuple[s
 
 
 def test_shardlane_lint_has_no_findings_for_dev_and_prod(
-    dev: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
+    published: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """What it says to others holds here too."""
-    for assembly in (dev, prod):
+    for assembly in (published, prod):
         statuses, said = lint(assembly, capsys)
         assert statuses == {0}
         assert "[" not in said
@@ -257,7 +257,10 @@ def test_stage_matches_its_snapshot(stage: str, request: pytest.FixtureRequest) 
     if os.environ.get("UPDATE_SNAPSHOTS"):
         path.parent.mkdir(exist_ok=True)
         path.write_text(now, encoding="utf-8")
-    assert now.splitlines() == path.read_text("utf-8").splitlines()
+    assert now.splitlines() == path.read_text("utf-8").splitlines(), (
+        "The template has changed. If you changed it on purpose, run `UPDATE_SNAPSHOTS=1 pytest "
+        "tests/stacks/test_synth.py -k snapshot` and review the diff of tests/stacks/snapshots."
+    )
 
 
 def test_snapshot_differs_between_stages_and_masks_asset_hashes(

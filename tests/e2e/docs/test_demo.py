@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from shardlane_lab.experiment.record import read_run
@@ -18,6 +20,7 @@ READERS = {
 def test_the_demo_reaches_every_consumer_once() -> None:
     (block,) = (each for each in blocks_of(ROOT / "README.md", ROOT) if each.text == DEMO)
     printed = works(script(block), block.name)
+    assert re.search(r"In a simulation, .* 1 of 500 keys with the shardlane park policy", printed)
     for name, readers in READERS.items():
         run = read_run(ROOT / "out/docs/demo" / name)
         assert run.record.complete

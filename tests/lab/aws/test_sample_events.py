@@ -20,7 +20,8 @@ def test_invoke_now_reports_the_latency_of_the_invocation(assembly, capsys):
     lines = capsys.readouterr().err.splitlines()
     (metrics,) = (json.loads(each) for each in lines if '"SendToArrival"' in each)
     assert metrics["SendToArrival"] == pytest.approx([71] * 3, abs=2)
-    assert all(0 <= each < 600_000 for each in metrics["ArrivalToReceive"])
+    # The arrival time is rounded to a millisecond.
+    assert all(-1 < each < 600_000 for each in metrics["ArrivalToReceive"])
 
 
 def test_the_sample_event_of_the_readme_returns_the_partial_batch_failure_that_it_shows(
