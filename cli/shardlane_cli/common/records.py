@@ -3,8 +3,8 @@ every consumer of it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
 from botocore.exceptions import ClientError
@@ -16,6 +16,10 @@ from shardlane_cli.common.mappings import stream_of
 
 PAUSE_S = 0.25
 """Between two reads of one shard: at most four of its five a second."""
+MAX_BYTES_PER_S = 1024 * 1024
+"""Half of a shard's read quota. A large response extends the pause accordingly."""
+MAX_PAGE_RECORDS = 1_000
+"""After a large response, Kinesis throttles every reader of the shard for up to five seconds."""
 MOST_EMPTY_PAGES = 40
 """An answer may be empty before the end of the shard; after so many there is nothing near."""
 _NOT_HERE = ("InvalidArgumentException", "ResourceNotFoundException")
@@ -28,6 +32,8 @@ class StreamReader:
     kinesis: Any
     arn: str
     clock: Clock = SystemClock()  # noqa: RUF009 - it has no state
+    _due_s: dict[str, float] = field(default_factory=dict, init=False, compare=False)
+    """When each shard may be read again."""
 
     def shards(self) -> list[dict[str, Any]]:
         """As ListShards has them."""
@@ -57,8 +63,19 @@ class StreamReader:
                 return found
         return []
 
-    def records(self, shard_id: str, sequence_number: str, *, most: int) -> Iterator[Record]:
-        """Up to ``most`` records from that number on; none if the number is not of this shard."""
+    def records(
+        self,
+        shard_id: str,
+        sequence_number: str,
+        *,
+        most: int,
+        expected: int = MAX_PAGE_RECORDS,
+        between_reads: Callable[[], object] = lambda: None,
+    ) -> Iterator[Record]:
+        """Up to ``most`` records from that number on; none if the number is not of this shard.
+
+        The first read requests ``expected`` records. Later reads double while more are consumed.
+        """
         position = {"StartingSequenceNumber": sequence_number}
         try:
             iterator = self._iterator(shard_id, "AT_SEQUENCE_NUMBER", **position)
@@ -66,7 +83,7 @@ class StreamReader:
             if code_of(error) in _NOT_HERE:
                 return
             raise
-        yield from self._from(iterator, shard_id, most)
+        yield from self._from(iterator, shard_id, most, max(expected, 1), between_reads)
 
     def first_since(self, shard_id: str, arrival_ms: int, until_ms: int) -> Record | None:
         """The first record that arrived at ``arrival_ms`` or later, unless that was after
@@ -81,22 +98,39 @@ class StreamReader:
         )
         return str(answer["ShardIterator"])
 
-    def _from(self, iterator: str, shard_id: str, most: int) -> Iterator[Record]:
+    def _from(
+        self,
+        iterator: str,
+        shard_id: str,
+        most: int,
+        page: int = 1,
+        between_reads: Callable[[], object] = lambda: None,
+    ) -> Iterator[Record]:
         empty = 0
         following: str | None = iterator
         while following is not None and most > 0 and empty < MOST_EMPTY_PAGES:
-            answer = self.kinesis.get_records(
-                StreamARN=self.arn, ShardIterator=following, Limit=min(most, 10_000)
-            )
+            answer = self._read(following, shard_id, min(most, page, MAX_PAGE_RECORDS))
             for record in answer["Records"]:
                 yield self._record(record, shard_id)
             most -= len(answer["Records"])
+            page += len(answer["Records"])
             if not answer["Records"] and not answer.get("MillisBehindLatest"):
                 return
             empty = 0 if answer["Records"] else empty + 1
             following = answer.get("NextShardIterator")
             if following is not None and most > 0:
-                self.clock.sleep_s(PAUSE_S)
+                between_reads()
+
+    def _read(self, iterator: str, shard_id: str, limit: int) -> Any:
+        """Calls GetRecords when the pause after the shard's previous read has passed."""
+        now_s = self.clock.monotonic_s()
+        if (wait_s := self._due_s.get(shard_id, now_s) - now_s) > 0:
+            self.clock.sleep_s(wait_s)
+        response = self.kinesis.get_records(StreamARN=self.arn, ShardIterator=iterator, Limit=limit)
+        size_bytes = sum(len(each["Data"]) for each in response["Records"])
+        pause_s = max(PAUSE_S, size_bytes / MAX_BYTES_PER_S)
+        self._due_s[shard_id] = self.clock.monotonic_s() + pause_s
+        return response
 
     def _record(self, read: dict[str, Any], shard_id: str) -> Record:
         key: Any = read.get("PartitionKey")  # on-demand streams take records without one

@@ -12,8 +12,7 @@ import argparse
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import partial
-from itertools import takewhile
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -123,15 +122,33 @@ def _entry(entry: Any) -> RawRecord:
     raise ValueError("a record in its payload has no sequence number")
 
 
-def records_of(message: OnFailureMessage, clients: Clients) -> Iterator[Record]:
+def records_of(
+    message: OnFailureMessage, clients: Clients, between_reads: Callable[[], object] = lambda: None
+) -> Iterator[Record]:
     """Its own, or those between its first and last number that are in the stream still."""
     if message.entries is not None:
         yield from map(Record.from_event, message.entries)
         return
-    reader = StreamReader(clients("kinesis"), message.stream_arn)
-    found = reader.records(message.shard_id, message.first, most=MOST_RECORDS)
+    found = _reader(clients, message.stream_arn).records(
+        message.shard_id,
+        message.first,
+        most=MOST_RECORDS,
+        expected=message.size,
+        between_reads=between_reads,
+    )
     last = int(message.last)
-    yield from takewhile(lambda each: int(each.sequence_number) <= last, found)
+    for record in found:
+        number = int(record.sequence_number)
+        if number <= last:
+            yield record
+        if number >= last:  # Looking at the next record could cost another read.
+            return
+
+
+@lru_cache(maxsize=32)
+def _reader(clients: Clients, stream_arn: str) -> StreamReader:
+    """A command's messages share a reader, so that its pauses also apply between them."""
+    return StreamReader(clients("kinesis"), stream_arn)
 
 
 # --- where messages wait ----------------------------------------------------------------------
@@ -302,7 +319,9 @@ def _sent(
             return False, f"it belongs to function {function_name(target)}"
         entries = message.entries
         if entries is None:
-            entries = tuple(each.to_event() for each in records_of(message, clients))
+            # A long read would otherwise outlast the message's visibility timeout.
+            records = records_of(message, clients, between_reads=letter.hold)
+            entries = tuple(each.to_event() for each in records)
             if reason := why_not_whole(message, entries, whole_range=given.whole_range):
                 return False, reason
     except ShardlaneError as error:
