@@ -32,6 +32,11 @@ _ACCEPTED = (
     "The function may have parked or dropped records that it accepted. "
     "Check its log and its parked keys:"
 )
+_REPEATING = (
+    "The resend stopped because the queue keeps returning the kept messages. It may have missed "
+    "other messages, so do not delete the queue. Resend the kept messages first, and then run the "
+    "command again. Without --function, it resends the messages of every function."
+)
 MOST_RECORDS = 100_000
 """Between a batch's first and last number; a batch has 10,000, and filters leave gaps."""
 LONGEST_LAMBDA_S = 5_400
@@ -175,6 +180,10 @@ class Backlog(NamedTuple):
     """Yields each of the other messages once. Nothing is received before the first is requested."""
 
 
+class _QueueRepeats(Exception):
+    """Kept messages become visible again so often that the queue may never appear empty."""
+
+
 def queue(sqs: Any, name: str, timeout_s: float) -> Backlog:
     """Returns the messages of an SQS queue, which is named by its URL, ARN or name.
 
@@ -188,7 +197,8 @@ def queue(sqs: Any, name: str, timeout_s: float) -> Backlog:
     counts = sqs.get_queue_attributes(QueueUrl=name, AttributeNames=names)["Attributes"]
     visible, in_flight, delayed = (int(counts.get(each, 0)) for each in names)
     hidden = in_flight + delayed
-    return Backlog(visible + hidden, hidden, _received(sqs, name, round(timeout_s) + HIDDEN_S))
+    total = visible + hidden
+    return Backlog(total, hidden, _received(sqs, name, round(timeout_s) + HIDDEN_S, total))
 
 
 def hidden_notice(hidden: int) -> str:
@@ -202,11 +212,16 @@ def hidden_notice(hidden: int) -> str:
     )
 
 
-def _received(sqs: Any, url: str, hidden_s: int) -> Generator[Letter, None, None]:
+def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter, None, None]:
     """Those that are not deleted are there for others again at the end: not earlier, for one that
-    is given back at once is received again at once."""
+    is given back at once is received again at once.
+
+    Raises ``_QueueRepeats`` if a message returns twice without a new one in between. Only the first
+    ``total`` messages count as new for this, because a failing function can keep adding more.
+    """
     receipts: dict[str, str] = {}  # the newest of a message is the good one
     seen: set[str] = set()
+    returned: set[str] = set()
 
     def hide(id_: str, seconds: int = hidden_s) -> None:
         sqs.change_message_visibility(
@@ -222,8 +237,14 @@ def _received(sqs: Any, url: str, hidden_s: int) -> Generator[Letter, None, None
         while messages := sqs.receive_message(QueueUrl=url, **request).get("Messages"):
             id_ = messages[0]["MessageId"]
             receipts[id_] = messages[0]["ReceiptHandle"]
-            if id_ not in seen:
+            if id_ in returned:
+                raise _QueueRepeats
+            if id_ in seen:
+                returned.add(id_)
+            else:
                 seen.add(id_)
+                if len(seen) <= total:
+                    returned.clear()
                 yield Letter(id_, messages[0]["Body"], partial(hide, id_), partial(delete, id_))
     finally:
         for id_ in receipts:
@@ -262,7 +283,7 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
     else:
         timeout_s = function_timeout_s(clients, given.function) if given.function else 0
         total, hidden, letters = queue(clients("sqs"), where, timeout_s or LONGEST_LAMBDA_S)
-    kept = 0
+    kept, stopped = 0, False
     if given.dry_run or total == hidden:
         warning = " The records would be processed out of order." if total > hidden else ""
         print(wrapped(f"Found about {counted(total, 'message')} at {where}.{warning}"))
@@ -271,34 +292,41 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
         question = f"Resend {messages}? The records will be processed out of order."
         if agreed(question, yes=given.yes):
             with closing(letters):  # An error must also make the received messages visible again.
-                received, kept = _send_all(letters, given, clients)
-            hidden = max(hidden, total - received)  # A late count shows hidden messages as visible.
+                received, kept, stopped = _send_all(letters, given, clients)
+            if stopped:
+                print(wrapped(f"Received {received:,} of {messages}. {_REPEATING}"))
+            else:  # A late count shows hidden messages as visible.
+                hidden = max(hidden, total - received)
         else:
             kept = total - hidden
     if hidden:
         print(wrapped(hidden_notice(hidden)))
-    return 1 if (kept or hidden) and not given.dry_run else 0
+    return 1 if (kept or hidden or stopped) and not given.dry_run else 0
 
 
 def _send_all(
     letters: Iterator[Letter], given: argparse.Namespace, clients: Clients
-) -> tuple[int, int]:
-    """Resends and reports each message, and returns how many were received and how many kept."""
-    received, left, journal = 0, 0, Journal(given.journal)
+) -> tuple[int, int, bool]:
+    """Resends and reports each message. Returns how many were received, how many were kept, and
+    whether the resend stopped before the queue appeared empty."""
+    received, left, stopped, journal = 0, 0, False, Journal(given.journal)
     functions: set[str] = set()
-    for letter in letters:
-        received += 1
-        done, report = _sent(letter, given, clients, journal, functions)
-        if done:
-            letter.delete()
-        print(wrapped(f"{letter.id}  {'deleted' if done else 'kept'}, {report}"), flush=True)
-        left += not done
+    try:
+        for letter in letters:
+            received += 1
+            done, report = _sent(letter, given, clients, journal, functions)
+            if done:
+                letter.delete()
+            print(wrapped(f"{letter.id}  {'deleted' if done else 'kept'}, {report}"), flush=True)
+            left += not done
+    except _QueueRepeats:
+        stopped = True
     if functions:
         print(wrapped(_ACCEPTED))
     for function in sorted(functions):
         options = option_words(function=function, table=given.table, consumer=given.consumer)
         print(shell_command(["shardlane", "parked", *options, *account_words(given)]))
-    return received, left
+    return received, left, stopped
 
 
 def _sent(
