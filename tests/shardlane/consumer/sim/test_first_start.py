@@ -12,7 +12,7 @@ from shardlane.consumer.errors import KinesisRefused
 from shardlane.consumer.leases import Unknown
 from shardlane.consumer.position import DEFAULT_START
 from shardlane_lab.virtual_time import wall_ms
-from tests.shardlane.consumer.sim.stage import Port, SharedMemoryStore, SharedTable
+from tests.shardlane.consumer.sim.stage import Port, SharedMemoryStore, SharedTable, play
 
 LAST_KEY = 2**128 - 1
 
@@ -255,3 +255,28 @@ async def test_a_stream_name_works_on_kinesalite(stage, start, expected):
     stage.put("new")
     await asyncio.sleep(5)
     assert stage.data == expected
+
+
+@pytest.mark.parametrize("start", [Position.latest(), Position.horizon()], ids=lambda x: x.kind)
+def test_worker_resumes_from_existing_leases_on_kinesalite(start):
+    class SlowAudit(Kinesalite):
+        """Makes GetShardIterator the first request by ARN that gets a response."""
+
+        async def call(self, operation, request):
+            await asyncio.sleep(2 if operation == "DescribeStreamSummary" else 0.01)
+            return await super().call(operation, request)
+
+    async def scene(stage):
+        first = stage.start(start=start, port=Kinesalite(stage.model))
+        await asyncio.sleep(5)
+        put_both(stage, "before")  # The other shards get no checkpoint.
+        await stage.until(2)
+        await stage.stop(first)
+        for key in range(200):
+            stage.put("after", str(key))
+        second = stage.start(start=start, port=SlowAudit(stage.model))
+        await asyncio.sleep(20)
+        await stage.stop(second)
+        assert stage.data == ["before"] * 2 + ["after"] * 200
+
+    play(scene, shards=16)

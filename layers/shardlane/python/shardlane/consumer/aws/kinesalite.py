@@ -11,9 +11,14 @@ from typing import Any
 from shardlane.consumer.aws.kinesis import EventSource, KinesisPort
 from shardlane.consumer.errors import KinesisRefused
 
-_FIRST_CALLS = ("DescribeStreamSummary", "ListShards")
-"""A run makes both before it reads."""
 _REJECTIONS = ("ValidationException", "InvalidArgumentException")
+_FIRST_CALLS = {
+    "DescribeStreamSummary": _REJECTIONS,
+    "ListShards": _REJECTIONS,
+    # Kinesis itself returns InvalidArgumentException for a position that the shard does not have.
+    "GetShardIterator": ("ValidationException",),
+}
+"""The operations that can be a run's first request by ARN, with the errors that reject the ARN."""
 
 
 def with_name_fallback(kinesis: KinesisPort, name_or_arn: str) -> KinesisPort:
@@ -36,7 +41,7 @@ class _NameFallback:
             return await self._kinesis.call(operation, request)
         except KinesisRefused as refusal:
             is_by_arn = operation in _FIRST_CALLS and "StreamARN" in request
-            if not (is_by_arn and refusal.code in _REJECTIONS):
+            if not (is_by_arn and refusal.code in _FIRST_CALLS[operation]):
                 raise
         response = await self._call_by_name(operation, request)
         self._needs_name = True
