@@ -242,6 +242,30 @@ def test_an_incompatible_lease_table_is_rejected_with_an_explanation(
         asyncio.run(opened(multi_stream=multi_stream))
 
 
+@pytest.mark.parametrize(
+    ("item", "operation", "told"),
+    [
+        ({**KCL_3, "slStreamName": {"S": "invoices"}}, "scan", "the stream invoices"),
+        ({**KCL_3, "slStreamName": {"S": "invoices"}}, "create", "the stream invoices"),
+        (MULTI_STREAM, "scan", "is for several streams"),
+    ],
+)
+def test_an_incompatible_lease_that_appears_after_startup_is_rejected(
+    library: Table, item: dict[str, Any], operation: str, told: str
+) -> None:
+    async def use() -> None:
+        store, leases = await opened()
+        library.fill(item)
+        new = Lease(shard_id=SHARD, checkpoint=Checkpoint("TRIM_HORIZON"))
+        try:
+            await (leases.scan() if operation == "scan" else leases.create(new))
+        finally:
+            await store.close()
+
+    with pytest.raises(LeaseTableError, match=f"{told}.*--start horizon"):
+        asyncio.run(use())
+
+
 def test_two_streams_share_a_multi_stream_table_without_seeing_each_other(library: Table) -> None:
     other = {**MULTI_STREAM, "leaseKey": {"S": f"000000000000:invoices:1780000000:{SHARD}"}}
     library.fill(MULTI_STREAM, {**other, "streamName": {"S": "000000000000:invoices:1780000000"}})

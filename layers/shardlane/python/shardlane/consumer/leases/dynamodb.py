@@ -133,13 +133,19 @@ _THREADS = 128
 """The limit on concurrent requests. It is high so that a slow table delays no renewal."""
 _NO_ANSWER = Unknown("the response is not a valid DynamoDB response")
 """A proxy may respond instead of DynamoDB."""
+_NEW_TABLE_ADVICE = (
+    "A new table has no checkpoints, and the default start position (latest) skips records. "
+    "Pass start=Position.horizon() (--start horizon), or a time before the worker's first start. "
+    "Records can then repeat"
+)
 
 
 class DynamoDBLeaseStore:
     """Keeps leases and checkpoints in a DynamoDB table, in the KCL's format.
 
     Args:
-        table: Table name. Use one table per application.
+        table: Table name. Each application needs its own table for each stream, unless its
+            streams share one with ``multi_stream=True``.
         multi_stream: Use the KCL's multi-stream format, in which several streams share the table.
         create: Create the table with on-demand capacity if it does not exist. Pass False in
             production, so that a misspelled name fails instead of starting without checkpoints.
@@ -248,31 +254,39 @@ class DynamoDBLeaseStore:
                 raise self._unusable(error) from error
             return Unknown(_reason(error))
         leases = [item for item in items if _is_lease(item)]
-        self._check_rows(leases, stream)
+        expected = LeaseItems(stream, self._multi_stream)
+        _check_rows(self._table, leases, expected)
         warn_of_low_capacity(self._table, table, len(leases))
-        prefix = LeaseItems(stream, self._multi_stream).prefix
+        prefix = expected.prefix
         self._was_empty = not any(item["leaseKey"]["S"].startswith(prefix) for item in leases)
         return None
 
     def _unusable(self, error: Exception) -> LeaseTableError:
         return LeaseTableError(f"the lease table {self._table} cannot be used: {_reason(error)}")
 
-    def _check_rows(self, leases: Sequence[Item], stream: StreamIdentity) -> None:
-        for item in leases:
-            is_multi_stream = "streamName" in item
-            if is_multi_stream != self._multi_stream:
-                kind = "several streams" if is_multi_stream else "one stream"
-                raise LeaseTableError(
-                    f"the lease table {self._table} is for {kind} ({item['leaseKey']['S']}): "
-                    f"pass multi_stream={not self._multi_stream}, or use another table"
-                )
-            name = item.get("slStreamName", {"S": stream.name})["S"]  # The KCL omits it.
-            if not self._multi_stream and name != stream.name:
-                raise LeaseTableError(
-                    f"the lease table {self._table} holds the leases of the stream {name}: shard "
-                    f"ids repeat across streams, so {stream.name} needs a separate table, "
-                    "or a new table that both use with multi_stream=True"
-                )
+
+def _check_rows(table: str, leases: Sequence[Item], expected: LeaseItems) -> None:
+    """Raise ``LeaseTableError`` if a lease has the other format or belongs to another stream.
+
+    A check at startup is not enough, because runs that start together both find the table empty.
+    """
+    stream = expected.stream
+    for item in leases:
+        is_multi_stream = "streamName" in item
+        if is_multi_stream != expected.multi_stream:
+            kind = "several streams" if is_multi_stream else "one stream"
+            raise LeaseTableError(
+                f"the lease table {table} is for {kind} ({item['leaseKey']['S']}): "
+                f"pass multi_stream={is_multi_stream}, or use another table. {_NEW_TABLE_ADVICE}"
+            )
+        name = item.get("slStreamName", {"S": stream.name})["S"]  # The KCL omits it.
+        if not is_multi_stream and name != stream.name:
+            raise LeaseTableError(
+                f"the lease table {table} holds the leases of the stream {name}: shard "
+                f"ids repeat across streams, so {stream.name} needs a separate table, "
+                "or a new table that both use with multi_stream=True. If both streams have had "
+                f"leases in {table}, neither can keep it. {_NEW_TABLE_ADVICE}"
+            )
 
 
 def _is_lease(item: Item) -> bool:
@@ -446,7 +460,9 @@ class DynamoDBLeaseTable:
         return Done(self._items.lease(row)) if row else _NO_ANSWER
 
     def _leases(self, items: list[Item]) -> list[Lease]:
-        return [self._items.lease(item) for item in items if _is_lease(item)]
+        leases = [item for item in items if _is_lease(item)]
+        _check_rows(self.name, leases, self._items)
+        return [self._items.lease(item) for item in leases]
 
     async def _ask(self, operation: str, request: Request) -> Mapping[str, Any] | Refused | Unknown:
         from botocore.exceptions import ClientError
@@ -466,6 +482,8 @@ class DynamoDBLeaseTable:
         code, message = code_and_message(error)
         if code == "ConditionalCheckFailedException":
             item = error.response.get("Item")
+            if item and operation == "PutItem":
+                _check_rows(self.name, [item], self._items)
             return Refused(self._items.lease(item) if item else None)
         if operation == "Scan" and code == "ResourceNotFoundException":
             # The table existed at startup, so it was deleted and a retry cannot succeed.
