@@ -2,7 +2,7 @@
 
 import json
 from base64 import b64decode, b64encode
-from copy import deepcopy
+from copy import copy, deepcopy
 
 import pytest
 from aws_lambda_powertools.utilities.batch import (
@@ -228,6 +228,7 @@ def test_clearing_entries_through_the_event_parks_the_delivered_payloads(is_deco
     [
         lambda record: record["kinesis"],
         lambda record: record.kinesis.raw_event,
+        lambda record: copy(record.kinesis).raw_event,
         lambda record: record.to_event()["kinesis"],
         lambda record: dict(record)["kinesis"],
     ],

@@ -25,6 +25,10 @@ class RecordPayload(KinesisStreamRecordPayload):
             self._record.to_event()
         return self._data
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the record. ``raw_event`` saves its entry first, which a shallow copy can change."""
+        return {**self.__dict__, "_data": self.raw_event, "_record": None}
+
     def data_as_json(self) -> Any:
         try:
             text = a2b_base64(self._data["data"]).decode()
