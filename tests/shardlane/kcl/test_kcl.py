@@ -20,6 +20,7 @@ from pydantic import RootModel
 from shardlane import Backoff, FailurePolicy, ParkingLot, Record
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore, key_hash
+from tests.support.allocations import peak_bytes
 from tests.support.stepped_clock import SteppedClock
 
 STREAM = "orders"
@@ -423,3 +424,15 @@ def test_records_of_another_stream_are_redriven_only_on_request(incident):
     assert (incident.seen, incident.parked) == ([], {"k"})
     assert clicks.redrive(STREAM)["keys"][key_hash("k")]["handled"] == 1
     assert (incident.seen, incident.parked) == (["order"], set())
+
+
+def test_parking_adds_little_memory_to_a_healthy_batch() -> None:
+    def peak_of(policy: FailurePolicy) -> int:
+        engine = Engine(kcl.KeyedRecordProcessor(STREAM, lambda record: None, on_failure=policy))
+        peak = peak_bytes(lambda: engine.deliver([("alice", "a")] * 10_000))
+        assert engine.checkpoints == [("10000", 0)]
+        engine.end_shard()
+        return peak
+
+    lot = ParkingLot(consumer="orders", store=MemoryParkingStore())
+    assert peak_of(FailurePolicy.park(lot)) / peak_of(FailurePolicy.stop()) < 1.1

@@ -31,7 +31,7 @@ RawRecord = Mapping[str, Any]
 """An entry as parsed JSON."""
 
 Copies = tuple[dict[str, Any], dict[str, Any]]
-"""The fields of an entry and those of its ``kinesis`` object. Their values are not copied."""
+"""The fields of an entry and those of its ``kinesis`` object. The only copied value is ``OURS``."""
 
 OURS: Final = "shardlane"
 """The field of an entry that holds what we add to a redriven record; the service's have none."""
@@ -142,6 +142,7 @@ _KINESIS_FIELDS = {
     *("approximateArrivalTimestamp", "data", "encryptionType", "kinesisSchemaVersion"),
     *("partitionKey", "sequenceNumber"),
 }
+_MARKER_FIELDS = {"count_attempts", "sub_sequence_number"}
 
 
 def has_custom_entry(record: Record) -> bool:
@@ -153,17 +154,23 @@ def has_custom_entry(record: Record) -> bool:
 
 
 def copies_of(entry: RawRecord) -> Copies:
-    kinesis = entry.get("kinesis")
-    return {**entry}, {**kinesis} if isinstance(kinesis, (dict, Mapping)) else {}
+    fields, kinesis = {**entry}, entry.get("kinesis")
+    if OURS in fields and isinstance(fields[OURS], dict):
+        fields[OURS] = {**fields[OURS]}  # Its sub-sequence number identifies the record.
+    return fields, {**kinesis} if isinstance(kinesis, (dict, Mapping)) else {}
 
 
 def are_standard(entries: Sequence[RawRecord]) -> bool:
-    """Return whether these entries have only Lambda's own fields, which hold no further objects."""
-    kinesis_objects = [entry["kinesis"] for entry in entries]
-    names: set[str] = set().union(*entries, *kinesis_objects)
-    if OURS in names or not names <= _ENTRY_FIELDS | _KINESIS_FIELDS:
-        return False
-    return all(type(each.get("data")) is str for each in kinesis_objects)
+    """Return whether these entries have only Lambda's fields and ours, and so no user's objects."""
+    # One entry for each number of fields is enough to find an added field.
+    samples = {len(each) + len(each["kinesis"]) - (OURS in each): each for each in entries}
+    return all(
+        {*entry, *entry["kinesis"]} <= _ENTRY_FIELDS | _KINESIS_FIELDS
+        and type(entry["kinesis"].get("data")) is str
+        and isinstance(marker := entry.get(OURS, {}), dict)
+        and marker.keys() <= _MARKER_FIELDS
+        for entry in samples.values()
+    )
 
 
 def entry_in_use(record: Record) -> RawRecord | None:

@@ -30,7 +30,7 @@ from shardlane.handling.bulk_outages import OutageStep, first_of_random_key
 from shardlane.handling.settlement import Settlement
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import Action, Drop, Verdict
-from shardlane.record import stream_order
+from shardlane.record import are_standard, stream_order
 from shardlane.support.tracebacks import stack_of, stack_of_error
 
 MAX_NOTED_CALLS = 16
@@ -77,9 +77,8 @@ class Batch:
         measures_latency: bool = False,
     ) -> None:
         keys = keys or OrderKeys({})
-        # With ``source``, an entry is parked as Lambda delivered it, unless the function split it.
-        parks_entries = settlement.lot is not None and (source is None or bool(records.created))
-        self.originals = records.keep_originals(is_deep=parks_entries)
+        is_deep = settlement.lot is not None and _may_park_nested_objects(records, source)
+        self.originals = records.keep_originals(is_deep=is_deep)
         if source is not None:
             source.add_originals(self.originals)
         self.records, self.keys, self.source = records, keys, source
@@ -616,3 +615,10 @@ class Batch:
     def _lowest(self, positions: Sequence[int]) -> str | None:
         numbers = (self.records.sequence_numbers[position] for position in positions)
         return min(numbers, key=int, default=None)
+
+
+def _may_park_nested_objects(records: EventRecords, source: SourceEvent | None) -> bool:
+    if not records.created and are_standard(records.entries):
+        return False
+    # With ``source``, an entry is parked as Lambda delivered it, unless the function split it.
+    return source is None or source.may_be_split(records)

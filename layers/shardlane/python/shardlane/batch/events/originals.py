@@ -12,13 +12,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shardlane.record import (
+    OURS,
     Copies,
     RawRecord,
     Record,
-    are_standard,
     copies_of,
     copy_of,
     entry_in_use,
+    entry_of,
 )
 
 
@@ -36,33 +37,32 @@ class Originals:
         self._entries, self._created = entries, dict(created)
         self.passed: dict[int, Record] = {}
         """The fast path keeps its running record here, and those that have changed their entry."""
-        self._saved: list[Copies] = []
-        own = {
-            position: entry
+        self._saved: list[Copies | None] = []
+        """None stands for an entry that can be built again from its record's read-only fields."""
+        self._own = {
+            position: copies_of(entry)
             for position, record in created.items()
             if (entry := entry_in_use(record)) is not None and entry is not entries[position]
         }
-        self._own = {position: copies_of(entry) for position, entry in own.items()}
-        self._deep: list[RawRecord] = []
-        if is_deep and not are_standard(
-            [*entries, *own.values()] if created else _samples(entries)
-        ):
-            self._deep = _nested_copy([dict(own.get(at, each)) for at, each in enumerate(entries)])
-
         if created:  # A key function may have asked for an entry, and then changed it.
             self.save_all()
+        self._deep: dict[int, RawRecord] = _nested_copy(self._not_fully_saved()) if is_deep else {}
 
     def save_all(self) -> None:
         """Call this before any handler runs outside the fast path."""
         if not self._saved:
-            self._saved = list(map(self._copies, range(len(self._entries))))
+            created = self._created
+            self._saved = [
+                None if at in created and created[at]._event is None else self._copies(at)
+                for at in range(len(self._entries))
+            ]
 
     def entry(self, position: int) -> RawRecord:
         """Return the entry that the function passed, or that of a record from an aggregate."""
         return _joined(self._copies(position))
 
     def record(self, position: int, sequence_number: str) -> Record:
-        if self._deep:
+        if position in self._deep:
             entry = self._deep[position]
         else:
             entry = _joined(self._own.get(position) or self._copies(position))
@@ -74,7 +74,7 @@ class Originals:
 
     def fields_by_id(self) -> dict[int, RawRecord]:
         """Return the original fields of each entry that may have changed, by the entry's ``id``."""
-        positions = range(len(self._saved)) or list(self.passed)
+        positions = [at for at, saved in enumerate(self._saved) if saved] or list(self.passed)
         return {id(self._entries[at]): self._copies(at)[0] for at in positions}
 
     def restore(self, position: int, record: Record) -> None:
@@ -82,18 +82,27 @@ class Originals:
 
         Nested objects stay as they are, because the function may collect results in them.
         """
-        copies = self._own.get(position) or self._saved[position]
+        copies = self._own.get(position) or self._copies(position)
         fields, kinesis = copies[0], copies[0].get("kinesis")
         if position not in self._created and record._copies is not None:
             fields = record._copies[0]  # These include the number of a part of an aggregate.
-        _reset(record.raw_event, fields)
+        _reset(record.raw_event, copies_of(fields)[0])
         if isinstance(kinesis, dict):
             _reset(kinesis, copies[1])
 
+    def _not_fully_saved(self) -> dict[int, RawRecord]:
+        """Return the entries whose originals a handler could still change, by position."""
+        if not self._saved:
+            return dict(enumerate(map(dict, self._entries)))
+        in_use = ((at, self._own.get(at, saved)) for at, saved in enumerate(self._saved) if saved)
+        return {at: copies[0] for at, copies in in_use if _has_nested_objects(copies)}
+
     def _copies(self, position: int) -> Copies:
         if self._saved:
-            return self._saved[position]
+            return self._saved[position] or copies_of(entry_of(self._created[position]))
         entry, record = self._entries[position], self.passed.get(position)
+        if (own := self._own.get(position)) and own[0].get("kinesis") is entry.get("kinesis"):
+            return {**entry}, own[1]  # One copy of a shared ``kinesis`` object is enough.
         if record is None or record._copies is None:
             return copies_of(entry)
         # A numbered record has its own entry, which shares only the ``kinesis`` object.
@@ -109,9 +118,12 @@ def is_unchanged(record: Record) -> bool:
         return False
 
 
-def _samples(entries: Sequence[RawRecord]) -> list[RawRecord]:
-    """Return one entry for each number of fields, which is enough to find an added field."""
-    return list({len(entry) + len(entry["kinesis"]): entry for entry in entries}.values())
+def _has_nested_objects(copies: Copies) -> bool:
+    """Return whether the copies still share a dictionary or a list with their entry."""
+    fields = {**copies[0], "kinesis": None}
+    marker = fields.pop(OURS) if isinstance(fields.get(OURS), dict) else {}
+    values = [*fields.values(), *copies[1].values(), *marker.values()]
+    return not {dict, list}.isdisjoint(map(type, values))
 
 
 def _joined(copies: Copies) -> dict[str, Any]:

@@ -6,12 +6,13 @@ through ``entrypoint`` runs that code again, so it needs each record in its orig
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from shardlane.batch.events.originals import Originals
-from shardlane.batch.events.records import EventRecords, marker_of
+from shardlane.batch.events.records import AGGREGATE_BASE64, EventRecords, marker_of
 from shardlane.errors import BadRecord
 from shardlane.record import OURS, RawRecord, Record
 
@@ -91,6 +92,18 @@ class SourceEvent:
         source = self._by_number.get(record.sequence_number)
         return source is not None and data_of(Record.from_event(source)) is not None
 
+    def may_be_split(self, passed: EventRecords) -> bool:
+        """Whether ``to_park`` may return a passed entry instead of the delivered record.
+
+        An entry from an aggregate or a redrive counts as split even if it is passed alone.
+        """
+        numbers = set(passed.sequence_numbers)
+        return (
+            len(numbers) < len(passed.entries)
+            or not numbers <= self._single_records
+            or any(OURS in each for each in passed.entries)
+        )
+
     def to_park(self, record: Record, passed: EventRecords) -> Record:
         """Return the form in which to park ``record``, one of those ``passed`` to the processor.
 
@@ -117,6 +130,18 @@ class SourceEvent:
                 return original.with_order_key(record.order_key)
         marker = {**marker_of(entry), "sub_sequence_number": sub, SOURCE: source["kinesis"]}
         return Record.from_event({**entry, OURS: marker}).with_order_key(record.order_key)
+
+    @cached_property
+    def _single_records(self) -> set[str]:
+        """The sequence numbers that were delivered once, and not as an aggregate."""
+        counts = Counter(str(each.get("sequenceNumber")) for each in self._kinesis)
+        return {
+            number
+            for each in self._kinesis
+            if counts[number := str(each.get("sequenceNumber"))] == 1
+            and isinstance(data := each.get("data"), str)
+            and not data.startswith(AGGREGATE_BASE64)
+        }
 
     @cached_property
     def _by_number(self) -> dict[str, RawRecord | None]:
