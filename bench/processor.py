@@ -3,7 +3,8 @@
     python -m bench.processor
 
 Both process the same events alternately in one process, and each round gives one ratio. The
-exit status is 1 if a median ratio exceeds its limit.
+exit status is 1 if a median ratio exceeds its limit. A second table gives the CPU time and peak
+memory of full batches.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -27,6 +29,7 @@ from aws_lambda_powertools.utilities.batch import (
 )
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
+from bench import full_batches
 from bench.ratios import HEADER, Result
 from bench.table_stub import empty_tls_table
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
@@ -220,7 +223,10 @@ def main() -> int:
         # With this variable, the processor watches for timeouts as it does in Lambda.
         os.environ.update(AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
         results = [*measured(given.rounds), *with_real_client(given.rounds)]
-    print(HEADER, *results, sep="\n")
+        print(HEADER, *results, "", sep="\n")
+        with empty_tls_table() as table:
+            os.environ.update(table)
+            print(*full_batches.report(max(2, given.rounds // 4), Path(folder)), sep="\n")
     return 0 if all(result.met for result in results) else 1
 
 

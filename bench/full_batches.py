@@ -1,0 +1,118 @@
+"""Measures the CPU time and peak resident memory of a function that receives a 6 MB event.
+
+``python -m bench.processor`` runs this module in a new process for each measurement.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import subprocess
+import sys
+import time
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import quantiles
+from typing import Any
+
+from aws_lambda_powertools.utilities.batch import process_partial_response
+
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
+from shardlane.telemetry import BatchMetrics
+from tests.support.entries import Context, entry
+from tests.support.packed import packed
+
+SHAPES = {
+    "plain": "10,000 plain records",
+    "aggregates": "100 aggregates of 400 records",
+    "deaggregated": "The same through aws-kinesis-agg",
+    "decoded": "1,000 orders that the function decodes, with key=",
+}
+INVOCATIONS = 3
+"""A warm function needs more memory, because the processor keeps the last batch's results."""
+
+
+def report(rounds: int, folder: Path) -> Iterator[str]:
+    """Yields the lines of a table. The environment must point to an empty parking table."""
+    yield f"{'Full batches':52} {'CPU ms (quartiles)':>20} {'peak MiB (quartiles)':>22}"
+    path = folder / "event.json"
+    for shape, name in SHAPES.items():
+        path.write_text(event_json(shape))
+        command = [sys.executable, "-m", "bench.full_batches", shape, str(path)]
+        runs = [json.loads(subprocess.check_output(command)) for _ in range(rounds)]
+        cpu_ms, peak_mib = map(_summary, zip(*runs, strict=True))
+        yield f"{name:52} {cpu_ms:>20} {peak_mib:>22}"
+
+
+def _summary(values: Sequence[float]) -> str:
+    low, middle, high = quantiles(values, n=4, method="inclusive")
+    return f"{middle:.0f} ({low:.0f}–{high:.0f})"
+
+
+def event_json(shape: str) -> str:
+    if shape == "plain":
+        payloads = [_order(number, lines=0) for number in range(10_000)]
+    elif shape == "decoded":
+        payloads = [_order(number, lines=78) for number in range(1_000)]
+    else:
+        payloads = [packed([(f"key-{n % 50}", _order(n, lines=1)) for n in range(400)])] * 100
+    arrival_s = round(time.time()) + 3_600  # An old batch could count as a retry.
+    entries = [
+        entry(number, f"key-{number % 50}", data, approximateArrivalTimestamp=arrival_s)
+        for number, data in enumerate(payloads)
+    ]
+    return json.dumps({"Records": entries}, separators=(",", ":"))
+
+
+def _order(number: int, lines: int) -> bytes:
+    items = [{"sku": f"sku-{n}", "cents": 4_200 + n, "tags": ["new"]} for n in range(lines)]
+    return json.dumps(
+        {"id": number, "customer": f"customer-{number % 50}", "lines": items}
+    ).encode()
+
+
+def _prepared(shape: str, event: dict[str, Any]) -> dict[str, Any]:
+    if shape == "deaggregated":
+        from aws_kinesis_agg.deaggregator import deaggregate_records
+
+        return {"Records": deaggregate_records(event["Records"])}
+    if shape == "decoded":
+        for each in event["Records"]:
+            each["order"] = json.loads(b64decode(each["kinesis"]["data"]))
+    return event
+
+
+def measure(shape: str, path: Path) -> tuple[float, float]:
+    """Returns the mean CPU milliseconds of the warm invocations, and the peak MiB."""
+    lot = ParkingLot(consumer="bench", table="parking")
+    key = (lambda record: record["order"]["customer"]) if shape == "decoded" else None
+    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot), key=key)
+    processor.metrics = BatchMetrics(lot.consumer, write=lambda line: None)
+
+    def handle(record: Record) -> None:
+        _ = record["order"] if shape == "decoded" else record.json()
+
+    @processor.entrypoint
+    def function(event: dict[str, Any], context: Any) -> Any:
+        return process_partial_response(_prepared(shape, event), handle, processor, context)
+
+    taken_s = []
+    for _ in range(INVOCATIONS):
+        event = json.loads(path.read_bytes())
+        began_s = time.process_time()
+        response = function(event, Context())
+        taken_s.append(time.process_time() - began_s)
+        assert response == {"batchItemFailures": []}
+    return 1e3 * sum(taken_s[1:]) / (INVOCATIONS - 1), _peak_mib()
+
+
+def _peak_mib() -> float:
+    if sys.platform == "darwin":
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
+    # On Linux, ru_maxrss includes the memory of the parent process.
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 2**10
+
+
+if __name__ == "__main__":
+    print(json.dumps(measure(sys.argv[1], Path(sys.argv[2]))))
