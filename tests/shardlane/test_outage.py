@@ -134,7 +134,8 @@ def test_outages_are_classified_by_http_status(use, status):
 
 @pytest.mark.parametrize("use", [use_pymysql, use_sqlalchemy])
 @pytest.mark.parametrize(
-    ("number", "outage"), cases([1040, 1053, 1205, 1213, 1290], [1054, 1062, 1292, 1364, 4025])
+    ("number", "outage"),
+    cases([1020, 1040, 1053, 1205, 1213, 1290], [1054, 1062, 1292, 1364, 4025]),
 )
 def test_outages_are_classified_by_mysql_error_number(use, number, outage):
     packet = b"\xff" + struct.pack("<H", number) + b"#HY000from the stub"

@@ -115,7 +115,7 @@ _MYSQL_OUTAGES = {
     *(1047, 1053, 1077, 1079, 1080),  # The server is starting or stopping.
     *(1021, 1037, 1040, 1041, 1114, 1135, 1203, 1226),  # No disk space, memory or connections.
     *(1044, 1045, 1049, 1129, 1130),  # The login is rejected.
-    *(1205, 1213, 1317, 1969, 3024, 3572),  # Lock conflicts and statement timeouts.
+    *(1020, 1205, 1213, 1317, 1969, 3024, 3572),  # Lock conflicts and statement timeouts.
     *(1290, 1792, 1836),  # Read-only, as after a failover.
 }
 
