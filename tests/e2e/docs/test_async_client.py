@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
-from shardlane import Record
+from shardlane import FailurePolicy, Record
 from tests.e2e.docs.blocks import ROOT, blocks_of
 from tests.support.entries import Context, reported
 from tests.support.parking_function import Deployment, event_from
@@ -17,8 +17,16 @@ from tests.support.parking_function import Deployment, event_from
 
 class Billing(BaseHTTPRequestHandler):
     def do_POST(self):
-        self.server.orders.append(int(self.rfile.read(int(self.headers["Content-Length"]))))
-        self.send_response(204)
+        order = int(self.rfile.read(int(self.headers["Content-Length"])))
+        status = 200 if self.path == "/login" else self.server.status
+        if status == 204:
+            self.server.orders.append(order)
+        self.send_response(status)
+        self.send_header("Location", "/login")
+        self.end_headers()
+
+    def do_GET(self):
+        self.send_response(200)
         self.end_headers()
 
     def log_message(self, *args):
@@ -32,7 +40,12 @@ def run_block(page, marker, **names):
 
 
 @pytest.fixture
-def billing(monkeypatch):
+def policy():
+    return None
+
+
+@pytest.fixture
+def billing(monkeypatch, policy):
     sessions, create = [], aiohttp.ClientSession
 
     def create_session(*args, **kwargs):
@@ -40,13 +53,16 @@ def billing(monkeypatch):
         return sessions[-1]
 
     monkeypatch.setattr(aiohttp, "ClientSession", create_session)
-    names, app = run_block("lambda.md", "aiohttp", os=os, Record=Record), Deployment(workers=4)
+    names = run_block("lambda.md", "aiohttp", os=os, Record=Record)
+    app = Deployment(policy=policy, workers=4)
     function = app.function(names["record_handler"])
     with ThreadingHTTPServer(("127.0.0.1", 0), Billing) as server:
-        server.orders = []
+        server.orders, server.status = [], 204
         monkeypatch.setenv("BILLING_URL", f"http://127.0.0.1:{server.server_port}")
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        yield SimpleNamespace(app=app, function=function, orders=server.orders, sessions=sessions)
+        yield SimpleNamespace(
+            app=app, function=function, orders=server.orders, sessions=sessions, server=server
+        )
         server.shutdown()
     for session in sessions:
         asyncio.run(session.close())
@@ -60,6 +76,21 @@ def test_invocations_share_one_session(billing):
     for number in range(3):
         assert reported(billing.function(event(number), Context())) is None
     assert (billing.orders, len(billing.sessions)) == ([0, 1, 2], 1)
+
+
+@pytest.mark.parametrize("policy", [lambda lot: FailurePolicy.drop(attempts=1)], ids=["drop"])
+@pytest.mark.parametrize("status", [300, 301, 302, 303, 304, 307, 308, 429, 503])
+def test_redirect_keeps_its_record_like_any_outage(billing, status):
+    billing.server.status = status
+    assert (reported(billing.function(event(0), Context())), billing.orders) == (0, [])
+    billing.server.status = 204
+    assert (reported(billing.function(event(0), Context())), billing.orders) == (None, [0])
+
+
+def test_rejected_order_is_parked(billing):
+    billing.server.status = 400
+    assert reported(billing.function(event(0), Context())) is None
+    assert (billing.orders, [*billing.app.parked()]) == ([], ["alice"])
 
 
 def test_one_module_serves_direct_calls_async_tests_and_the_fixture(billing, kinesis_mapping):
