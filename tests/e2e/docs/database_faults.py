@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from typing import ClassVar
 
 import psycopg
 import pymysql
@@ -37,6 +38,18 @@ class Shop:
         return f"{scheme}://{USER}@{HOST}:{self.relay.port}/{self.database}"
 
     @contextmanager
+    def rejecting(self, number, how):
+        """Reject this row with a CHECK constraint, or with a statement in a trigger."""
+        if how == "check":
+            self.execute(f"alter table orders add constraint rejected check (id <> {number})")
+            yield
+            self.execute("alter table orders drop constraint rejected")
+        else:
+            self.execute(*(each.format(number, self._errors[how]) for each in self._reject))
+            yield
+            self.execute(self._accept)
+
+    @contextmanager
     def deadlock_at(self, number):
         """The first insert of this row locks A and then B, while a rival does the opposite."""
         rival = self._connect()
@@ -59,6 +72,13 @@ class Shop:
 class PostgreSQL(Shop):
     database = "postgres"
     accept_null = "alter table orders alter cents drop not null"
+    _errors: ClassVar = {"date": "perform '2026-02-30'::date", "raise": "raise 'rejected'"}
+    _reject = (
+        "create function reject() returns trigger language plpgsql as $$ begin {1}; end $$",
+        "create trigger reject before insert on orders for each row when (new.id = {0}) "
+        "execute function reject()",
+    )
+    _accept = "drop trigger reject on orders"
     _deadlock_trigger = (
         "create sequence inserts",
         """create function deadlock() returns trigger language plpgsql security definer as $$ begin
@@ -112,8 +132,9 @@ class PostgreSQL(Shop):
     def _create(self):
         self.end_sessions()
         if not self.execute(f"select 1 from pg_roles where rolname = '{USER}'"):
-            self.execute(f"create role {USER} login")
+            self.execute(f"create role {USER}")
         self._set_read_only("off")
+        self.execute(f"alter role {USER} login")
         self.execute(f"alter role {USER} reset all", "drop schema public cascade")
         self.execute("create schema public", f"grant usage on schema public to {USER}")
         self.execute(SCHEMA, f"grant all on orders to {USER}")
@@ -122,6 +143,16 @@ class PostgreSQL(Shop):
 class MariaDB(Shop):
     database = "shop"
     accept_null = "alter table orders modify cents int"
+    _errors: ClassVar = {
+        "date": "insert into days values ('2026-02-30')",
+        "raise": "signal sqlstate '45000' set message_text = 'rejected'",
+    }
+    _reject = (
+        "create table days (day date)",
+        "create trigger reject before insert on orders for each row "
+        "if new.id = {0} then {1}; end if",
+    )
+    _accept = "drop trigger reject"
     _deadlock_trigger = (
         "create sequence inserts",
         "create table locks (name char primary key, n int)",

@@ -25,7 +25,9 @@ from aws_lambda_powertools.utilities.idempotency import (
 from aws_lambda_powertools.utilities.idempotency.exceptions import (
     IdempotencyItemAlreadyExistsError,
 )
+from psycopg_pool.base import AttemptWithBackoff
 from sqlalchemy import NullPool, create_engine
+from sqlalchemy.event import listens_for
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
@@ -35,7 +37,7 @@ from tests.e2e.docs.blocks import ROOT
 from tests.e2e.docs.database_faults import USER, MariaDB, PostgreSQL
 from tests.e2e.docs.database_recipes import OrderRow, block_of, django_connected
 from tests.e2e.docs.database_relay import COMMIT, INSERT
-from tests.support.database_servers import mariadb, pgbouncer, postgresql
+from tests.support.database_servers import mariadb, pgbouncer, postgresql, wait_until
 from tests.support.entries import Context, reported
 from tests.support.parking_function import Deployment, event_from
 
@@ -55,8 +57,13 @@ BLOCKS = {
 RECIPES = [
     *((name, on) for on in ("postgresql", "pgbouncer") for name in BLOCKS if name != "PyMySQL"),
     *((name, "mariadb") for name in ("PyMySQL", "SQLAlchemy Core", "SQLAlchemy ORM")),
+    *((f"SQLAlchemy {name} with psycopg 2", "postgresql") for name in ("Core", "ORM")),
 ]
-POLICIES = {"park": None, "stop": lambda lot: FailurePolicy.stop()}
+POLICIES = {
+    "park": None,
+    "stop": lambda lot: FailurePolicy.stop(),
+    "drop": lambda lot: FailurePolicy.drop(attempts=1),
+}
 BATCH_SIZE, VICTIM = 40, 60
 """The first batch is healthy. The event hits the second one, where possible at the victim."""
 DATABASE_ERRORS = (django.db.Error, SQLAlchemyError)
@@ -94,8 +101,11 @@ def copy_recipe(library, shop, monkeypatch):
     run("    insert([record.json()])", names)
     run("def connect()", names)
     scheme = "postgresql+psycopg" if "SQLAlchemy" in library else "postgresql"
-    if library == "psycopg 2":
-        names |= {"psycopg": psycopg2, "OPTIONS": options_of(library)}
+    library, has_psycopg2, _ = library.partition(" with psycopg 2")
+    if has_psycopg2:
+        scheme = "postgresql+psycopg2"
+    if has_psycopg2 or library == "psycopg 2":
+        names |= {"psycopg": psycopg2, "OPTIONS": options_of("psycopg 2")}
     if isinstance(shop, MariaDB):
         ending = re.search(r"end the statement with `(.+?)`", GUIDE)[1]
         login = {"host": HOST, "port": shop.relay.port, "user": USER, "database": shop.database}
@@ -239,6 +249,14 @@ def bad_row(function, shop):
 
 
 @contextmanager
+def rejected_row(how, message, function, shop):
+    with shop.rejecting(VICTIM, how):
+        yield
+        assert function.has_seen(message)
+        assert VICTIM not in shop.committed()
+
+
+@contextmanager
 def invalid_payload(function, shop):
     function.payloads[VICTIM] = b"{"
     yield
@@ -276,7 +294,14 @@ def failover(function, shop):
     shop.promote()
 
 
+REJECTED_ROWS = {
+    "failed CHECK": (partial(rejected_row, "check", "constraint .rejected"), "plain"),
+    "invalid date": (partial(rejected_row, "date", "2026-02-30"), "plain"),
+    "exception in a trigger": (partial(rejected_row, "raise", "rejected"), "plain"),
+}
+"""Some drivers raise OperationalError or InternalError for these, as they do in an outage."""
 EVENTS = {
+    **REJECTED_ROWS,
     "bad row": (bad_row, "plain"),
     "bad row in a bulk call": (bad_row, "orders.db"),
     "PartialFailure": (invalid_payload, "orders, invalid = "),
@@ -307,7 +332,7 @@ def test_every_library_of_the_guide_is_tested():
     assert f"OPTIONS = {TABLE['psycopg 3'].strip('`')}\n" in GUIDE
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("policy", ["park", "stop"])
 @pytest.mark.parametrize(
     ("library", "server", "event"),
     [
@@ -326,6 +351,47 @@ def test_recipe_commits_every_row(library, event, policy, shop, monkeypatch):
     assert shop.committed() == sorted(set(range(2 * BATCH_SIZE)) - invalid)
     assert function.parked() <= invalid
     assert function.has_seen("deadlock") == (event == "deadlock")
+
+
+@pytest.mark.parametrize("event", REJECTED_ROWS)
+@pytest.mark.parametrize(("library", "server"), RECIPES)
+def test_rejected_row_counts_as_a_bad_record(library, event, shop, monkeypatch):
+    """`drop` would keep the record after an outage error, and commit it once the event ends."""
+    function = Function(shop, copy_recipe(library, shop, monkeypatch), "drop")
+    go_through(event, function, shop)
+    assert shop.committed() == sorted(set(range(2 * BATCH_SIZE)) - {VICTIM})
+
+
+@pytest.mark.parametrize("server", ["mariadb"])
+def test_snapshot_conflict_counts_as_an_outage(shop, monkeypatch):
+    names = copy_recipe("SQLAlchemy ORM", shop, monkeypatch)
+    shop.execute("insert into orders values (0, 5)")
+    rival = ["update orders set cents = 6"]
+
+    @listens_for(names["engine"], "before_cursor_execute")
+    def change_the_row_after_it_was_read(connection, cursor, statement, *_):
+        cursor.execute("set innodb_snapshot_isolation = on")
+        if statement.startswith("UPDATE") and rival:
+            shop.execute(rival.pop())
+
+    function = Function(shop, names, "drop")
+    function.deliver(1, MAX_RETRIES)
+    assert function.has_seen("Record has changed")
+    assert shop.execute("select cents from orders") == [1]
+
+
+@pytest.mark.parametrize("library", ["Django", "Async psycopg 3"])
+@pytest.mark.parametrize("server", ["postgresql"])
+def test_pool_recovers_from_a_long_outage(library, shop, monkeypatch):
+    """The pool's backoff starts at the delay that it would reach late in an outage."""
+    monkeypatch.setattr(AttemptWithBackoff, "INITIAL_DELAY", 256)
+    function = Function(shop, copy_recipe(library, shop, monkeypatch), "drop")
+    shop.execute(f"alter role {USER} nologin")
+    function.deliver(1)
+    assert function.position == 0
+    shop.execute(f"alter role {USER} login")
+    wait_until(lambda: function.deliver(1) or function.position == 1)
+    assert shop.committed() == [0]
 
 
 @pytest.mark.parametrize("event", [cut_between_batches, failover])
@@ -357,11 +423,16 @@ def test_several_clients_share_pgbouncer(library, shop, monkeypatch):
     assert not any(each.has_seen("prepared statement") for each in functions)
 
 
-@pytest.mark.parametrize("server", ["postgresql", "pgbouncer"])
-def test_statement_timeout_of_the_role_applies(shop, monkeypatch):
-    shop.execute(re.search(r"`(alter role .+?)`", GUIDE)[1])
-    connection = copy_recipe("psycopg 3", shop, monkeypatch)["connect"]()
-    assert connection.execute("show statement_timeout").fetchone() == ("5s",)
+@pytest.mark.parametrize(("library", "server"), [x for x in RECIPES if x[1] != "mariadb"])
+def test_statement_timeout_ends_the_wait_for_a_lock(library, shop, monkeypatch):
+    shop.execute(re.search(r"```sql\n(alter role .+)", GUIDE)[1])
+    function = Function(shop, copy_recipe(library, shop, monkeypatch), "drop")
+    shop.execute("begin", "lock table orders")
+    function.deliver(1)
+    shop.execute("rollback")
+    assert (function.position, function.has_seen("statement timeout")) == (0, True)
+    function.deliver(1, MAX_RETRIES)
+    assert shop.committed() == [0]
 
 
 # --- what the guide warns of --------------------------------------------------------------------
