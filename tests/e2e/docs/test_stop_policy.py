@@ -1,18 +1,15 @@
 """What the manual says about ``stop`` agrees with the constructs and with the local mapping."""
 
 import re
-import sys
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy, KeyedBatchProcessor
 from shardlane_lab.aws.template import read_assembly
-from stacks import constructs
 from stacks.constructs.mapping_props import MappingProps, Policy
-from stacks.synth import prepare_node
-from tests.e2e.docs.blocks import ROOT, blocks_of, pages
-from tests.stacks.cloud_assembly import CloudAssembly
+from tests.e2e.docs.blocks import ROOT, pages
+from tests.stacks.quick_start_app import APP, synthesized
 
 PARKING = ROOT / "docs/concepts/parking.md"
 LARGE_STREAMS = ROOT / "docs/operations/large-streams.md"
@@ -110,22 +107,22 @@ def test_the_default_app_discards_a_healthy_backlog_after_an_hour(assembly, kine
 
 @pytest.fixture(scope="module")
 def large_stream(tmp_path_factory):
-    """The assembly of a stack with the settings that the page prints for 1,000 shards."""
-    prepare_node()
-    from aws_cdk import App, Stack
+    """The assembly of the quick start's app with the arguments that the page adds."""
+    source = f"from shardlane_cdk import MappingProps, Policy\n{APP}"
+    for call, argument in re.findall(r"\| `(\w+)` \| `(\w+=.+?)` \|", prose(LARGE_STREAMS)):
+        source, count = re.subn(rf"(\b{call}\(.*)\)", rf"\1, {argument})", source)
+        assert count == 1
+    return synthesized(source, tmp_path_factory.mktemp("large-stream"))
 
-    from tests.stacks.construct_helpers import new_function
 
-    out = tmp_path_factory.mktemp("large-stream")
-    app = App(outdir=str(out))
-    stack = Stack(app, "shop")
-    topic = constructs.AlarmTopic(stack, "Alarms", email="oncall@example.com")
-    (block,) = (each for each in blocks_of(LARGE_STREAMS, ROOT) if each.language == "python")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "shardlane_cdk", constructs)
-        exec(block.text, {"stack": stack, "function": new_function(stack), "topic": topic})
-    app.synth()
-    return CloudAssembly(out)
+@pytest.mark.long("it synthesizes two apps")
+def test_raising_the_limits_replaces_no_resource_of_the_quick_start(large_stream, tmp_path):
+    before, stream = synthesized(APP, tmp_path), "AWS::Kinesis::Stream"
+    assert {x.logical_id for x in large_stream.resources} == {
+        x.logical_id for x in before.resources
+    }
+    longer = before.one(stream).properties | {"RetentionPeriodHours": 168}
+    assert large_stream.one(stream).properties == longer
 
 
 @pytest.mark.long("it synthesizes an app")

@@ -1,0 +1,29 @@
+"""Synthesizes the quick start's ``app.py`` after a reader has edited it."""
+
+import sys
+
+import pytest
+
+from stacks import constructs
+from stacks.synth import prepare_node
+from tests.e2e.docs.blocks import QUICK_START, ROOT, blocks_of
+from tests.stacks.cloud_assembly import CloudAssembly
+
+(APP,) = (x.text for x in blocks_of(ROOT / QUICK_START, ROOT) if x.text.startswith("# app.py"))
+
+
+def synthesized(source, folder):
+    prepare_node()
+    from aws_cdk import App
+
+    code, out = folder / "function", folder / "out"
+    code.mkdir()
+    (code / "billing.py").touch()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "shardlane_cdk", constructs)
+        patch.setattr(
+            "aws_cdk.App", lambda: App(outdir=str(out), context={"dependencies": str(code)})
+        )
+        # Node.js keeps the working directory in which it was started.
+        exec(source.replace('"function"', repr(str(code))), {})
+    return CloudAssembly(out)
