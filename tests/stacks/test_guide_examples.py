@@ -15,7 +15,7 @@ from shardlane.parking.redrive import redrive_event
 from shardlane.testing import without_tables
 from shardlane_lab.aws.cloudwatch import embedded_data
 from stacks import constructs
-from stacks.constructs import KeyedConsumer
+from stacks.constructs import AlarmProps, KeyedConsumer
 from tests.e2e.docs.blocks import ROOT, blocks_of
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.construct_helpers import ALARM, new_function
@@ -40,7 +40,12 @@ def new_app(folder, **options):
     """Returns the resources that the examples assume to exist."""
     stack = Stack(App(outdir=str(folder), analytics_reporting=False), "shop", **options)
     stream = aws_kinesis.Stream(stack, "Stream")
-    return {"stack": stack, "function": new_function(stack), "stream": stream}
+    return {
+        "stack": stack,
+        "function": new_function(stack),
+        "stream": stream,
+        "alarms": AlarmProps(),
+    }
 
 
 def synthesized(names, *programs):

@@ -1,0 +1,47 @@
+"""Pastes the examples of cdk.md into the quick start's app, which must keep its data."""
+
+import re
+
+import pytest
+
+from tests.e2e.docs.blocks import ROOT, blocks_of
+from tests.stacks.construct_helpers import ALARM
+from tests.stacks.quick_start_app import APP, synthesized
+
+pytestmark = pytest.mark.long("it synthesizes an app for each case")
+
+GUIDE = ROOT / "docs/guides/cdk.md"
+EXAMPLES = [each for each in blocks_of(GUIDE, ROOT) if each.language == "python"]
+TABLE, STREAM = "AWS::DynamoDB::Table", "AWS::Kinesis::Stream"
+
+
+def pasted(example):
+    """Return the app with the example, which replaces the constructs that it defines again."""
+    app = APP.replace("\nKeyedConsumer(", "\nconsumer = KeyedConsumer(")
+    for construct in ("source=stream", "AlarmTopic(", "ShardlaneLayer("):
+        if construct in example:
+            app = re.sub(rf".*{re.escape(construct)}.*\n", "", app)
+    return app.replace("app.synth()", example + "app.synth()")
+
+
+def variables(made):
+    return made.one("AWS::Lambda::Function").properties["Environment"]["Variables"]
+
+
+@pytest.fixture(scope="module")
+def deployed(tmp_path_factory):
+    return synthesized(APP, tmp_path_factory.mktemp("deployed"))
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda block: block.name)
+def test_example_keeps_the_stream_the_table_and_the_notifications(example, deployed, tmp_path):
+    made = synthesized(pasted(example.text), tmp_path)
+    assert deployed.one(STREAM) in made.of_type(STREAM)
+    if "RemovalPolicy.DESTROY" in example.text:
+        assert "that code would replace both" in GUIDE.read_text("utf-8")
+        return
+    assert made.one(TABLE).logical_id == deployed.one(TABLE).logical_id
+    for name in ("PARKING_TABLE", "PARKING_CONSUMER"):
+        assert variables(made)[name] == variables(deployed)[name]
+    alarms = [each for each in made.of_type(ALARM) if "Canary" not in each.logical_id]
+    assert all(each.properties.get("AlarmActions") for each in alarms)
