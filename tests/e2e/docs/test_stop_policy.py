@@ -17,11 +17,11 @@ DEFAULTS = MappingProps(policy=Policy.STOP)
 HOUR_S = 3_600
 OFFER_STOP = [
     "README.md",
-    "docs/concepts/delivery-guarantees.md",
-    "docs/concepts/parking.md",
     "docs/getting-started/checklist.md",
     "docs/getting-started/deploy.md",
-    "docs/getting-started/lambda.md",
+    "docs/guides/cdk.md",
+    "docs/guides/sam-and-terraform.md",
+    "docs/operations/changing-a-consumer.md",
     "docs/operations/large-streams.md",
     "docs/reference/failures.md",
     "docs/reference/settings.md",
@@ -63,11 +63,12 @@ def seconds_until_discarded(trial, *, step_s, at_most_s):
 
 
 @pytest.mark.parametrize("page", OFFER_STOP)
-def test_a_page_that_offers_stop_states_its_default_limits(page):
-    assert LIMITS.search(prose(ROOT / page))
+def test_a_page_that_offers_stop_links_to_its_default_limits(page):
+    assert "parking.md#stop-discards-records-by-default" in prose(ROOT / page)
 
 
 def test_the_stated_limits_are_those_of_the_construct_and_the_terraform_module():
+    assert LIMITS.search(prose(PARKING))
     texts = [*map(prose, pages(ROOT)), " ".join(FailurePolicy.stop.__doc__.split())]
     assert {int(each) for text in texts for each in LIMITS.findall(text)} == {DEFAULTS.retries}
     assert DEFAULTS.age_s == HOUR_S
