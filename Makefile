@@ -121,7 +121,7 @@ check: setup ## Check formatting, lint, types, imports, compatibility and the do
 	@$(BIN)/python tools/import_directions.py
 	@$(BIN)/python tools/code_shape.py
 	@$(BIN)/python -m tools.surface check tools/released/interface.txt
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 
 format: setup ## Format the code, apply lint fixes and regenerate the reference and the SAM template
 	@$(BIN)/ruff format .

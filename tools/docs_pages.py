@@ -20,6 +20,7 @@ def on_files(files: Files, config: Any) -> Files:
     for page, source in PAGES.items():
         text = (ROOT / source).read_text(encoding="utf-8")
         text = text.replace("](docs/", "](")
+        text = re.sub(r"\[([^]]+)\]\([\w/]+\.py\)", r"\1", text)  # The site has no source files.
         files.append(File.generated(config, page, content=text))
     return files
 
