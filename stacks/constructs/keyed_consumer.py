@@ -48,8 +48,7 @@ class KeyedConsumer(Construct):
         consumer: The consumer's name, or `lot.part(name)` to use a shared lot. Records are parked
             under this name, so redrive them before you change it.
         mapping: The failure policy and the mapping's settings. With `Policy.STOP` and the default
-            limits, Lambda discards a failing batch after 10 retries or one hour. Resending it from
-            the on-failure queue is unordered, and works only within the stream's retention period.
+            limits, Lambda soon discards a failing batch. See `MappingProps`.
         adopts: The event source that you previously passed to `add_event_source`. Its mapping is
             updated in place and keeps its position in the stream.
         on_failure: The destination for batches that Lambda discards. Default: a new queue.

@@ -34,8 +34,8 @@ class Policy(StrEnum):
     PARK = "park"
     """Store the record and later records with the same key. Other keys continue."""
     STOP = "stop"
-    """Report the record as failed, which blocks its shard. By default, Lambda discards the record
-    and the rest of its batch after 10 retries or one hour."""
+    """Report the record as failed, which blocks its shard. Lambda discards the record and the rest
+    of its batch at the limits in `MappingProps`."""
     DROP = "drop"
     """Log the failure and discard the record."""
 
@@ -82,9 +82,8 @@ class MappingProps(MappingSettings):
 
     With `PARK`, only an outage uses up retries, and record age is unlimited so that Lambda does
     not discard a backlog. With `STOP` and `DROP`, retries and age are both limited so that one
-    record cannot block its shard until later records expire. By default, Lambda then discards a
-    batch after 10 retries or one hour. Resending it from the on-failure queue is unordered, and
-    works only within the stream's retention period.
+    record cannot block its shard until later records expire. At either limit, Lambda discards
+    the batch. See docs/concepts/parking.md#stop-discards-records-by-default.
 
     Attributes:
         policy (Policy): What happens to a record that keeps failing. Default: `PARK`.

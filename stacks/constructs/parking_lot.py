@@ -35,7 +35,9 @@ class ParkingLot(Construct, SeparateGrants):
     """An encrypted on-demand DynamoDB table for parked records. Its items never expire.
 
     `KeyedConsumer` creates a lot by default. Create one yourself to share it between consumers
-    or to change its settings.
+    or to change its settings. **Passing a new lot to a deployed consumer replaces its table**, and
+    the records in the old table are never redriven. For a deployed consumer, follow
+    docs/operations/changing-a-consumer.md#move.
 
     Args:
         scope: The parent construct.

@@ -29,8 +29,8 @@ def failure_policy(
 ) -> OnFailure:
     """Build the failure policy from the variables that the ``KeyedConsumer`` construct sets.
 
-    Under ``stop``, Lambda discards a failing batch at the mapping's limits. The construct's
-    defaults for that policy are 10 retries and one hour.
+    Under ``stop``, Lambda discards a failing batch at the mapping's limits.
+    See docs/concepts/parking.md#stop-discards-records-by-default.
 
     Args:
         environ: The environment. ``FAILURE_POLICY`` must be ``stop``, ``park`` or ``drop``.

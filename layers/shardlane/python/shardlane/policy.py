@@ -219,9 +219,9 @@ class FailurePolicy:
         """Leave the record unsettled. The checkpoint does not pass it, so it is delivered again.
 
         Lambda discards the record and the rest of its batch at the mapping's retry or age limit.
-        If ``KeyedConsumer`` or the Terraform module has the policy ``stop``, that is by default
-        after 10 retries or one hour. Resending from the on-failure queue is unordered, and works
-        only within the stream's retention period. The worker has no retry limit.
+        If ``KeyedConsumer`` or the Terraform module has the policy ``stop``, the default limits
+        are low. See docs/concepts/parking.md#stop-discards-records-by-default.
+        The worker has no retry limit.
         """
         return cls(Action.STOP, attempts, backoff, is_outage=is_outage)
 
