@@ -2,6 +2,7 @@
 
 import json
 from base64 import b64decode, b64encode
+from collections import OrderedDict
 
 import pytest
 from aws_kinesis_agg.deaggregator import deaggregate_records
@@ -136,3 +137,21 @@ def test_handler_that_clears_the_marker_loses_no_record_of_an_aggregate(prepare)
     app.function(reject, prepare)(event, Context())
     app.redrive(app.function(commit, prepare))
     assert sorted(committed) == [(0, 0), (1, 1), (2, 2), (3, 3)]
+
+
+@pytest.mark.parametrize("settings", [{}, {"workers": 3}, {"key": customer}])
+def test_part_whose_kinesis_object_is_a_dict_subclass_is_parked_unchanged(settings):
+    app, committed = Deployment(**settings), []
+
+    def prepare(event):
+        parts = last_parts(event)["Records"]
+        return {"Records": [each | {"kinesis": OrderedDict(each["kinesis"])} for each in parts]}
+
+    def reject(record):
+        record["kinesis"].clear()
+        raise ValueError("rejected")
+
+    event = event_from([("outer", packed([("k", b"{}"), ("k", b"{}")]))] * 2)
+    app.function(reject, prepare)(event, Context())
+    app.redrive(app.function(lambda record: committed.append((record.partition_key, record.data))))
+    assert (committed, app.parked()) == ([("k", b"decoded")] * 2, {})

@@ -1,5 +1,7 @@
 """No consumer loses, skips or alters a record because the handler has changed its entry."""
 
+from copy import copy
+
 import pytest
 
 from shardlane import FailurePolicy
@@ -11,12 +13,12 @@ pytestmark = [
 ]
 
 
-def changing(change, committed, fails=lambda number: False):
+def changing(change, committed, fails=lambda number: False, through=lambda record: record):
     def handler(given):
         records = given if isinstance(given, list) else [given]
         numbers = [each.kinesis.data_as_json()["n"] for each in records]
         for each in records:
-            CHANGES[change](each.raw_event)
+            CHANGES[change](through(each).raw_event)
         if any(map(fails, numbers)):
             raise ValueError("rejected")
         committed.extend(numbers)
@@ -34,11 +36,12 @@ async def test_stopped_record_is_repeated_as_delivered(consumer, change, bulk_si
     assert sorted(committed) == [0, 1, 2]  # The checkpoint is at the last record.
 
 
-async def test_parked_record_is_redriven_as_delivered(consumer, change, bulk_size):
+@pytest.mark.parametrize("through", [lambda record: record, copy], ids=["record", "copy"])
+async def test_parked_record_is_redriven_as_delivered(consumer, change, bulk_size, through):
     consumer.put_each("abbc")
     committed = []
     settings = {"bulk_size": bulk_size, "on_failure": FailurePolicy.park(consumer.lot)}
-    await consumer.run(changing(change, committed, lambda n: n == 1), **settings)
+    await consumer.run(changing(change, committed, lambda n: n == 1, through), **settings)
     assert (sorted(committed), consumer.parked) == ([0, 3], {"b": [1, 2]})
     await consumer.run(changing(change, committed), 400, **settings)
     assert (committed[2:], consumer.parked) == ([1, 2], {})

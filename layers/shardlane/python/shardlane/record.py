@@ -518,7 +518,7 @@ class Record(Mapping[str, Any]):
     def __reduce__(self) -> tuple[Any, ...]:
         state = {**self.__dict__, "value": self.value, "_order_key": self.order_key}
         if self._event is not None:
-            return Record.from_event, (self._event,), state
+            return Record.from_event, (self.to_event(),), state  # A shallow copy shares the entry.
         fields = tuple(getattr(self, name) for name in _FIELDS)
         return _restored, fields, state | {"source_arn": self.source_arn}
 

@@ -93,9 +93,9 @@ class Originals:
     def _not_fully_saved(self) -> dict[int, RawRecord]:
         """Return the entries whose originals a handler could still change, by position."""
         if not self._saved:
-            return dict(enumerate(map(dict, self._entries)))
+            return {at: _joined(copies_of(each)) for at, each in enumerate(self._entries)}
         in_use = ((at, self._own.get(at, saved)) for at, saved in enumerate(self._saved) if saved)
-        return {at: copies[0] for at, copies in in_use if _has_nested_objects(copies)}
+        return {at: _joined(copies) for at, copies in in_use if _has_nested_objects(copies)}
 
     def _copies(self, position: int) -> Copies:
         if self._saved:
