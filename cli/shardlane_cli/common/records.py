@@ -19,7 +19,8 @@ PAUSE_S = 0.25
 MAX_BYTES_PER_S = 1024 * 1024
 """Half of a shard's read quota. A large response extends the pause accordingly."""
 MAX_PAGE_RECORDS = 1_000
-"""After a large response, Kinesis throttles every reader of the shard for up to five seconds."""
+"""A large response throttles the shard for up to five seconds. Kinesis accepts a limit only on the
+number of records, so large records can still cause one."""
 MOST_EMPTY_PAGES = 40
 """An answer may be empty before the end of the shard; after so many there is nothing near."""
 _NOT_HERE = ("InvalidArgumentException", "ResourceNotFoundException")

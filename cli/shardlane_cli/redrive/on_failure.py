@@ -208,7 +208,7 @@ def hidden_notice(hidden: int) -> str:
         "resent yet, so do not delete the queue. SQS hides a message that a reader has received "
         "but not deleted, and its counts can be a minute or more late. Try again in a few minutes. "
         f"After an interrupted resend, wait {(LONGEST_LAMBDA_S + HIDDEN_S) // 60} minutes or, if "
-        "that resend used --function, the function's timeout plus one minute."
+        "that resend used --function and kept no message, the function's timeout plus one minute."
     )
 
 
@@ -216,8 +216,8 @@ def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter
     """Those that are not deleted are there for others again at the end: not earlier, for one that
     is given back at once is received again at once.
 
-    Raises ``_QueueRepeats`` if a message returns twice without a new one in between. Only the first
-    ``total`` messages count as new for this, because a failing function can keep adding more.
+    Raises ``_QueueRepeats`` if a message returns twice without a deletion or a new message in
+    between. Only the first ``total`` count as new, because a failing function can keep adding more.
     """
     receipts: dict[str, str] = {}  # the newest of a message is the good one
     seen: set[str] = set()
@@ -231,6 +231,7 @@ def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter
     def delete(id_: str) -> None:
         sqs.delete_message(QueueUrl=url, ReceiptHandle=receipts[id_])
         del receipts[id_]
+        returned.clear()
 
     request = {"MaxNumberOfMessages": 1, "VisibilityTimeout": hidden_s, "WaitTimeSeconds": 2}
     try:
@@ -241,6 +242,8 @@ def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter
                 raise _QueueRepeats
             if id_ in seen:
                 returned.add(id_)
+                if len(seen) <= total:  # It must not delay the messages that were counted.
+                    hide(id_, LONGEST_LAMBDA_S + HIDDEN_S)
             else:
                 seen.add(id_)
                 if len(seen) <= total:
@@ -294,7 +297,7 @@ def send_again(given: argparse.Namespace, clients: Clients) -> int:
             with closing(letters):  # An error must also make the received messages visible again.
                 received, kept, stopped = _send_all(letters, given, clients)
             if stopped:
-                print(wrapped(f"Received {received:,} of {messages}. {_REPEATING}"))
+                print(wrapped(f"Received {counted(received, 'message')}. {_REPEATING}"))
             else:  # A late count shows hidden messages as visible.
                 hidden = max(hidden, total - received)
         else:

@@ -277,7 +277,8 @@ def _check_rows(table: str, leases: Sequence[Item], expected: LeaseItems) -> Non
             kind = "several streams" if is_multi_stream else "one stream"
             raise LeaseTableError(
                 f"the lease table {table} is for {kind} ({item['leaseKey']['S']}): "
-                f"pass multi_stream={is_multi_stream}, or use another table. {_NEW_TABLE_ADVICE}"
+                f"pass multi_stream={is_multi_stream}, or use another table. If the table has "
+                f"leases in both formats, no stream can keep it. {_NEW_TABLE_ADVICE}"
             )
         name = item.get("slStreamName", {"S": stream.name})["S"]  # The KCL omits it.
         if not is_multi_stream and name != stream.name:
