@@ -44,6 +44,8 @@ LONGEST_LAMBDA_S = 5_400
 HIDDEN_S = 60
 """A queue hides a message from others for this long beyond the function's time-out, anew before
 each record that is sent."""
+COUNT_MARGIN = 1_000
+"""SQS's count is late, so deletions count as progress for this many messages beyond it."""
 
 
 # --- what a message says ----------------------------------------------------------------------
@@ -231,7 +233,8 @@ def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter
     def delete(id_: str) -> None:
         sqs.delete_message(QueueUrl=url, ReceiptHandle=receipts[id_])
         del receipts[id_]
-        returned.clear()
+        if len(seen) <= total + COUNT_MARGIN:
+            returned.clear()
 
     request = {"MaxNumberOfMessages": 1, "VisibilityTimeout": hidden_s, "WaitTimeSeconds": 2}
     try:
@@ -243,7 +246,8 @@ def _received(sqs: Any, url: str, hidden_s: int, total: int) -> Generator[Letter
             if id_ in seen:
                 returned.add(id_)
                 if len(seen) <= total:  # It must not delay the messages that were counted.
-                    hide(id_, LONGEST_LAMBDA_S + HIDDEN_S)
+                    with suppress(ClientError):  # SQS can deliver a deleted message again.
+                        hide(id_, LONGEST_LAMBDA_S + HIDDEN_S)
             else:
                 seen.add(id_)
                 if len(seen) <= total:

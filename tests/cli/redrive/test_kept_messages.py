@@ -64,6 +64,16 @@ def test_resend_ends_within_minutes_while_another_function_keeps_adding_messages
     assert account.clock.now_s - started_s < 600
 
 
+def test_resend_ends_while_its_own_messages_keep_arriving_beside_a_kept_one(account):
+    other, own = account.put(2)
+    account.discard([other], "shipping")
+    for after_s in range(2_000):
+        account.discard([own], "billing", after_s)
+    assert account.resend("--function", "billing") == 1
+    assert 1_000 < len(account.handled) < 2_000
+    assert len(account.handled) + len(account.bodies) == 2_001
+
+
 def test_early_end_is_reported_and_its_advice_reaches_the_missed_message(account, capsys):
     account.receive_s = 0.05
     *others, missed = account.put(2_001)
