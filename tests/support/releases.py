@@ -11,8 +11,18 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FORMATS = ("1cff22f", "1c19683", "7946ff8", "6ae4556")
-"""The releases that introduced a stored format."""
-RELEASES = (*FORMATS, "0350137", "566388c", "a6f8ad0", "18a4046", "7ec5c93", "5782748", "03e53dd")
+"""The releases that introduced a format of the parking table or the lease table."""
+RELEASES = (
+    *FORMATS,
+    "0350137",
+    "566388c",
+    "a6f8ad0",
+    "18a4046",
+    "7ec5c93",
+    "5782748",
+    "03e53dd",
+    "b77bba7",
+)
 
 
 def checkout(release):
