@@ -147,6 +147,12 @@ def parse_function_name(arn: str) -> str:
     return arn.partition(":function:")[2] or arn
 
 
+def strip_qualifier(function: str) -> str:
+    """Returns the function's name without its alias or version, which can differ between
+    ``--function`` and the mapping."""
+    return parse_function_name(function).partition(":")[0]
+
+
 def stream_arn(clients: Clients, stream: str) -> str:
     """Returns the ARN of a stream, given its name, its ARN or a stream consumer's ARN."""
     if stream.startswith("arn:"):
