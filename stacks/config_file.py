@@ -9,6 +9,8 @@ from typing import Any
 from stacks.errors import ConfigFileError
 
 ROOT = Path(__file__).resolve().parent.parent
+CDK_JSON = ROOT / "cdk.json"
+"""The tests replace this path in their own process. No variable or option can change it."""
 MAX_MIB = 16
 MAX_DEPTH = 100
 ASSET_METADATA = {"aws:cdk:enable-asset-metadata": True}
@@ -22,7 +24,7 @@ def default_context() -> dict[str, Any]:
 
 def file_context() -> dict[str, Any]:
     """Returns the feature flags and stages in the project's ``cdk.json``."""
-    return read_context(ROOT / "cdk.json")
+    return read_context(CDK_JSON)
 
 
 def read_context(path: Path) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Isolates the tests from the user's AWS settings, and provides the fixtures that suites share."""
+"""Isolates the tests from the user's settings, and provides the fixtures that suites share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from hypothesis import settings
 if find_spec("shardlane_lab") is None:
     pytest.exit("Install this repository's packages first: pip install -r requirements.txt")
 
+from stacks import config_file
 from tests.stacks.cloud_assembly import synthesized_once
+from tools.shipped_app import SHIPPED_CDK_JSON, copy_shipped_app
 
 pytest_plugins = [
     "tests.support.full_setup",
@@ -51,6 +53,10 @@ os.environ.update(
     AWS_SHARED_CREDENTIALS_FILE=os.devnull,
     AWS_EC2_METADATA_DISABLED="true",
 )
+
+# The app's owner edits cdk.json, so the tests read a copy of the shipped file instead. A test that
+# synthesizes the app in another process runs it in the folder of the `shipped_app` fixture.
+config_file.CDK_JSON = SHIPPED_CDK_JSON
 
 # Hundreds of tests create a boto3 session. Sharing the service models saves 0.3 s of CPU for each.
 botocore.session.create_loader = cache(botocore.session.create_loader)
@@ -98,8 +104,11 @@ def _new_execution_environment() -> None:
 def assembly(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The synthesized app. Its dependencies layer is empty, because building it needs the network.
     The functions import Powertools from the test environment instead.
-
-    The shard count, memory and batch size have their defaults, even if ``cdk.json`` changes them.
     """
-    defaults = '{"memory_mb": null, "mapping": {"batch_size": null}}'
-    return synthesized_once(tmp_path_factory, shard_count="null", standard=defaults, efo=defaults)
+    return synthesized_once(tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def shipped_app(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the clone whose ``cdk.json`` has the shipped settings."""
+    return copy_shipped_app(tmp_path_factory.mktemp("app"))

@@ -32,6 +32,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from tools.emulator import ACCOUNT, REGION, emulator  # noqa: E402
+from tools.shipped_app import copy_shipped_app  # noqa: E402
 
 DEPLOY = ("deploy", "--all", "--require-approval=never", "--progress=events")
 DESTROY = ("destroy", "--all", "--force")
@@ -56,14 +57,15 @@ Outputs = dict[str, str]
 
 
 def default(folder: Path) -> None:
-    """Deploys the clone's app with its own ``cdk.json``, invokes both consumers and destroys it."""
-    output, before = ("--output", str(folder)), inventory()
-    cdk(ROOT, *DEPLOY, *output)
+    """Deploys the app with the shipped ``cdk.json``, invokes both consumers and destroys it."""
+    copy_shipped_app(folder)
+    before = inventory()
+    cdk(folder, *DEPLOY)
     found = outputs("shardlane-dev")
     check_invocation(found["StandardFunctionName"], "standard.json", failed=[])
     check_invocation(found["EfoFunctionName"], "efo.json", failed=[])
     check_invocation(found["StandardFunctionName"], "bad-record.json", failed=[2])
-    cdk(ROOT, *DESTROY, "--app", str(folder))
+    cdk(folder, *DESTROY, "--app", "cdk.out")
     check("the stack is deleted", outputs("shardlane-dev"), {})
     # A scheduled redrive that is still running can create its log group again.
     kinds, after = before.keys() - {"assets", "logs"}, inventory()
@@ -80,7 +82,7 @@ def check_invocation(function: str, sample: str, *, failed: list[int]) -> None:
 
 def stages(folder: Path) -> None:
     """Deploys both stages side by side and changes the settings of one."""
-    write_app(folder, ROOT)
+    copy_shipped_app(folder)
     prod = ["-c", "stage=prod"]
     cdk(folder, *DEPLOY)
     cdk(folder, *DEPLOY, *prod)

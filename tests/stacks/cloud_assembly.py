@@ -20,7 +20,7 @@ from shardlane_lab.aws.assembly import construct_metadata, read_stacks
 from shardlane_lab.aws.intrinsics import Resolver
 from shardlane_lab.dashboard import Recorded
 from shardlane_lab.metric import Datum, per_minute
-from stacks.synth import synthesize
+from stacks.synth import file_context, synthesize
 
 STORAGE_TYPES = ("AWS::DynamoDB::", "AWS::S3::", "AWS::SQS::")
 SHIPPED_STORAGE = ("Lot", "OnFailure", "OnFailureBatches", "Worker", "WorkerLot")
@@ -35,7 +35,8 @@ def synthesized_once(temporary: pytest.TempPathFactory, **context: Any) -> Path:
     folder = temporary.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         folder = folder.parent
-    folder /= hashlib.sha256(json.dumps(context, sort_keys=True).encode()).hexdigest()[:12]
+    effective_context = json.dumps(file_context() | context, sort_keys=True)
+    folder /= hashlib.sha256(effective_context.encode()).hexdigest()[:12]
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "manifest.json").exists():

@@ -132,16 +132,10 @@ def otherwise(synthesized: Synthesized) -> CloudAssembly:
 
 @pytest.fixture(scope="session")
 def dev(synthesized: Synthesized) -> CloudAssembly:
-    """The app with the settings in ``cdk.json``."""
+    """The app with the settings in ``tests/shipped_cdk.json``."""
     return synthesized()
 
 
 @pytest.fixture(scope="session")
 def prod(synthesized: Synthesized) -> CloudAssembly:
     return synthesized(stage="prod")
-
-
-@pytest.fixture(scope="session")
-def published(assembly: Path) -> CloudAssembly:
-    """The ``dev`` stage with the default shard count, memory and batch size."""
-    return CloudAssembly(assembly)

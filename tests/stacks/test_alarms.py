@@ -189,7 +189,7 @@ def test_stage_without_an_email_address_has_no_topic_or_alarm_actions(dev: Cloud
     assert not [each for each in dev.of_type(ALARM) if "AlarmActions" in each.properties]
 
 
-@pytest.mark.parametrize("stage", ["published", "prod"])
+@pytest.mark.parametrize("stage", ["dev", "prod"])
 def test_the_stages_of_cdk_json_synthesize_without_warnings(stage, request):
     annotations = request.getfixturevalue(stage).annotations
     assert "aws:cdk:warning" not in annotations

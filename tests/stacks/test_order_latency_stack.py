@@ -1,4 +1,8 @@
-"""What ``cdk deploy`` creates by default. The ``dev`` fixture synthesizes ``app.py``."""
+"""What ``cdk deploy`` creates by default.
+
+The ``dev`` fixture synthesizes ``app.py`` with ``tests/shipped_cdk.json``, a copy of the shipped
+settings. The snapshots in ``test_synth.py`` cover the settings in your ``cdk.json``.
+"""
 
 import json
 
@@ -7,10 +11,6 @@ STREAM_CONSUMER = "AWS::Kinesis::StreamConsumer"
 FUNCTION = "AWS::Lambda::Function"
 MAPPING = "AWS::Lambda::EventSourceMapping"
 DASHBOARD = "AWS::CloudWatch::Dashboard"
-CHANGED = (
-    "cdk.json differs from the setup of the published measurement. If you changed it on purpose, "
-    "change the expected value in this test."
-)
 
 
 def mapping_of(app, function_name):
@@ -23,13 +23,13 @@ def test_the_stream_is_provisioned_with_one_shard(dev):
     stream = dev.one(STREAM).properties
     assert stream["Name"] == "order-events"
     assert stream["StreamModeDetails"] == {"StreamMode": "PROVISIONED"}
-    assert stream["ShardCount"] == 1, CHANGED
+    assert stream["ShardCount"] == 1
 
 
 def test_both_functions_have_the_published_memory_and_batch_size(dev):
     for name in ("order-latency-standard", "order-latency-efo"):
-        assert dev.one(FUNCTION, FunctionName=name).properties["MemorySize"] == 128, CHANGED
-        assert mapping_of(dev, name)["BatchSize"] == 100, CHANGED
+        assert dev.one(FUNCTION, FunctionName=name).properties["MemorySize"] == 128
+        assert mapping_of(dev, name)["BatchSize"] == 100
 
 
 def test_two_consumers_are_registered_with_the_stream(dev):

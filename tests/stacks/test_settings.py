@@ -4,13 +4,12 @@ values.
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
 
 from stacks.settings import StageSettings, stage_settings
-from stacks.synth import ROOT, SettingsError
+from stacks.synth import SettingsError, file_context
 
 EXISTING = "arn:aws:kinesis:eu-west-1:111122223333:stream/old-orders"
 
@@ -34,9 +33,8 @@ def test_omitted_stage_settings_get_their_defaults() -> None:
 
 
 @pytest.mark.parametrize("stage", ["dev", "prod"])
-def test_the_stages_of_cdk_json_are_valid(stage: str) -> None:
-    context = json.loads((ROOT / "cdk.json").read_text("utf-8"))["context"]
-    settings = stage_settings(stage, context["stages"])
+def test_the_shipped_stages_are_valid(stage: str) -> None:
+    settings = stage_settings(stage, file_context()["stages"])
     assert (settings.removal == "retain") is (stage == "prod")
 
 

@@ -18,7 +18,9 @@ from typing import Any
 import pytest
 
 from shardlane_cli.main import main
+from stacks import config_file
 from stacks.node import SILENCE, check_version
+from stacks.overrides import from_json
 from stacks.synth import (
     ROOT,
     NodeError,
@@ -81,10 +83,10 @@ def test_context_overrides_cdk_json(synthesized: Synthesized) -> None:
     assert set(synthesized(stage="prod").templates) == {"shardlane-prod"}
 
 
-def _run_app(**environment: str) -> subprocess.CompletedProcess[str]:
+def _run_app(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, str(ROOT / "app.py")],
-        cwd=ROOT,
+        [sys.executable, str(folder / "app.py")],
+        cwd=folder,
         env=os.environ | environment,
         capture_output=True,
         text=True,
@@ -92,8 +94,8 @@ def _run_app(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_app_py_reports_missing_node_in_one_line() -> None:
-    done = _run_app(JSII_NODE="no-such-node")
+def test_app_py_reports_missing_node_in_one_line(shipped_app: Path) -> None:
+    done = _run_app(shipped_app, JSII_NODE="no-such-node")
     assert done.returncode == 1
     assert done.stderr.startswith("error: the AWS CDK needs Node.js 22 or later")
     assert done.stderr.count("\n") == 1
@@ -101,10 +103,11 @@ def test_app_py_reports_missing_node_in_one_line() -> None:
 
 @pytest.mark.long("starts a second Python and Node.js, as the CDK command line does")
 def test_the_command_line_gets_the_templates_that_the_tests_see(
-    tmp_path: Path, dev: CloudAssembly
+    tmp_path: Path, shipped_app: Path, dev: CloudAssembly
 ) -> None:
-    context = json.loads((ROOT / "cdk.json").read_text("utf-8"))["context"]
+    context = json.loads((shipped_app / "cdk.json").read_text("utf-8"))["context"]
     done = _run_app(
+        shipped_app,
         CDK_OUTDIR=str(tmp_path / "out"),
         CDK_CONTEXT_JSON=json.dumps(context | {"aws:cdk:bundling-stacks": []}),
     )
@@ -120,10 +123,10 @@ def lint(assembly: CloudAssembly, capsys: pytest.CaptureFixture[str]) -> tuple[s
 
 
 def test_shardlane_lint_has_no_findings_for_dev_and_prod(
-    published: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
+    dev: CloudAssembly, prod: CloudAssembly, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The project's own templates must pass the checks that it applies to users' templates."""
-    for assembly in (published, prod):
+    for assembly in (dev, prod):
         statuses, said = lint(assembly, capsys)
         assert statuses == {0}
         assert "[" not in said
@@ -246,6 +249,16 @@ def test_cfn_lint_finds_nothing(distinct: CloudAssembly, otherwise: CloudAssembl
 
 
 FOLDER = Path(__file__).parent / "snapshots"
+YOUR_CDK_JSON = ROOT / "cdk.json"
+YOUR_STAGES = list(from_json(config_file.read_context(YOUR_CDK_JSON)["stages"]))
+VARIANTS = {"variant-distinct": DISTINCT, "variant-otherwise": OTHERWISE}
+"""A stage's name has no hyphen, so its snapshot cannot replace one of these."""
+_PYTHON = shlex.quote(sys.executable.removeprefix(f"{ROOT}{os.sep}"))
+RENEWAL = (
+    "If you made this change on purpose, run "
+    f"`UPDATE_SNAPSHOTS=1 {_PYTHON} -m pytest tests/stacks/test_synth.py -k snapshot` "
+    "and review the diff of tests/stacks/snapshots."
+)
 _ASSET = re.compile(r"\b[0-9a-f]{64}\b")
 DROPPED = ("Metadata",)
 """The resource sections that snapshots omit, because they contain only CDK bookkeeping."""
@@ -269,19 +282,38 @@ def _text(body: dict[str, Any]) -> str:
     return _ASSET.sub("ASSET", json.dumps(kept, sort_keys=True, separators=(",", ":")))
 
 
-@pytest.mark.parametrize("stage", ["dev", "prod", "distinct", "otherwise"])
-def test_stage_matches_its_snapshot(stage: str, request: pytest.FixtureRequest) -> None:
-    now = snapshot(request.getfixturevalue(stage))
-    path = FOLDER / f"{stage}.txt"
+def check_snapshot(name: str, assembly: CloudAssembly) -> None:
+    now, path = snapshot(assembly), FOLDER / f"{name}.txt"
     if os.environ.get("UPDATE_SNAPSHOTS"):
         path.parent.mkdir(exist_ok=True)
         path.write_text(now, encoding="utf-8")
-    python = shlex.quote(sys.executable.removeprefix(f"{ROOT}{os.sep}"))
+    assert path.exists(), f"The stage {name} has no snapshot yet. {RENEWAL}"
     assert now.splitlines() == path.read_text("utf-8").splitlines(), (
-        "The template has changed. If you changed it on purpose, run "
-        f"`UPDATE_SNAPSHOTS=1 {python} -m pytest tests/stacks/test_synth.py -k snapshot` "
-        "and review the diff of tests/stacks/snapshots."
+        f"The template has changed. {RENEWAL}"
     )
+
+
+@pytest.mark.parametrize("stage", YOUR_STAGES)
+def test_stage_matches_its_snapshot(
+    stage: str, synthesized: Synthesized, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Synthesizes the app with your ``cdk.json``, which the other tests do not use."""
+    monkeypatch.setattr(config_file, "CDK_JSON", YOUR_CDK_JSON)
+    check_snapshot(stage, synthesized(stage=stage))
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_variant_matches_its_snapshot(name: str, synthesized: Synthesized) -> None:
+    check_snapshot(name, synthesized(VARIANTS[name]))
+
+
+def test_every_snapshot_has_a_stage() -> None:
+    removed = sorted({path.stem for path in FOLDER.glob("*.txt")} - {*YOUR_STAGES, *VARIANTS})
+    if os.environ.get("UPDATE_SNAPSHOTS"):
+        for stage in removed:
+            (FOLDER / f"{stage}.txt").unlink()
+    else:
+        assert not removed, f"cdk.json no longer has the stage {', '.join(removed)}. {RENEWAL}"
 
 
 def test_snapshot_differs_between_stages_and_masks_asset_hashes(

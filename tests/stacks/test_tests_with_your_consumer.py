@@ -1,5 +1,6 @@
-"""After the edit in docs/getting-started/deploy.md, only the snapshots of the app's tests fail."""
+"""After an owner adds a consumer and edits ``cdk.json``, only the snapshots fail."""
 
+import json
 import os
 import re
 import shutil
@@ -11,20 +12,24 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.e2e.docs.blocks import ROOT, blocks_of
+from tools.shipped_app import copy_shipped_app
 
 pytestmark = pytest.mark.long("it runs the app's tests again in an edited copy")
 
-COPIED = ("app.py", "shardlane_cdk.py", "stacks", "functions", "tests")
-"""The copy links to everything else."""
-APP_FIXTURE = re.compile(
-    r"def \w+\([^)]*\b(assembly|synthesized|dev|prod|published|distinct|otherwise)\b"
-)
-PLUGIN = """
+APP_FIXTURE = re.compile(r"def \w+\([^)]*\b(assembly|synthesized|dev|prod|distinct|otherwise)\b")
+SETTINGS_TESTS = ("test_age_limit.py", "test_context.py", "test_settings.py")
+"""These modules read the settings without synthesizing the app."""
+PLUGIN = f"""
 import inspect
 
 def uses_the_app(item):
-    selects_by_name = "request" in inspect.signature(item.function).parameters
-    return selects_by_name or {"assembly", "synthesized"} & set(item.fixturenames)
+    return (
+        "request" in inspect.signature(item.function).parameters
+        or "assembly" in item.fixturenames
+        or "synthesized" in item.fixturenames
+        or "snapshot" in item.name
+        or item.path.name in {SETTINGS_TESTS}
+    )
 
 def pytest_collection_modifyitems(items):
     items[:] = filter(uses_the_app, items)
@@ -69,19 +74,32 @@ def add_printed_consumer(folder):
     stack.write_text(source + printed_block("import FunctionNames"), "utf-8")
 
 
+def edit_settings(path):
+    """Changes the ``dev`` stage, and replaces ``prod`` with a new default stage."""
+    config = json.loads(path.read_bytes())
+    dev = config["context"]["stages"]["dev"]
+    dev.update(policy="park", shard_count=4, architecture="arm64", stream_name="payments")
+    dev["tags"] = {"team": "billing"}
+    dev["standard"]["memory_mb"] = dev["efo"]["memory_mb"] = 512
+    stages = {"dev": dev, "staging": {}}
+    config["context"].update(stage="staging", stages=stages, alarm_email="ops@example.com")
+    path.write_text(json.dumps(config), "utf-8")
+
+
 @pytest.fixture
 def edited_copy(tmp_path):
-    folder = tmp_path / "app"
-    folder.mkdir()
-    for path in ROOT.iterdir():
-        if path.name in COPIED:
-            (shutil.copytree if path.is_dir() else shutil.copy)(path, folder / path.name)
-        elif not path.name.startswith((".", "__")):
-            (folder / path.name).symlink_to(path)
+    folder = copy_shipped_app(tmp_path / "app")
+    for name in ("tests", "tools"):
+        (folder / name).unlink()
+        shutil.copytree(ROOT / name, folder / name)
     add_printed_consumer(folder)
-    # The snapshots may already contain this consumer.
-    for snapshot in (folder / "tests/stacks/snapshots").iterdir():
-        snapshot.write_text("", "utf-8")
+    edit_settings(folder / "cdk.json")
+    # Your snapshots may already contain these changes, or other stages.
+    snapshots = folder / "tests/stacks/snapshots"
+    shutil.rmtree(snapshots)
+    snapshots.mkdir()
+    for stage in ("dev", "prod"):
+        (snapshots / f"{stage}.txt").touch()
     return folder
 
 
@@ -99,11 +117,11 @@ def run(command, folder):
 
 
 def run_tests_of_the_app(folder):
-    """Runs the tests without the ``long`` marker that synthesize the app. Returns the failures."""
+    """Runs the tests without the ``long`` marker that use the app. Returns the failures."""
     files = [
         path
         for path in sorted(folder.glob("tests/**/test_*.py"))
-        if APP_FIXTURE.search(path.read_text("utf-8"))
+        if path.name in SETTINGS_TESTS or APP_FIXTURE.search(path.read_text("utf-8"))
     ]
     (folder / "app_tests_only.py").write_text(PLUGIN, "utf-8")
     options = ["-p", "app_tests_only", "-m", "not long", "--junitxml", "results.xml"]
@@ -120,11 +138,19 @@ def run_tests_of_the_app(folder):
 def test_only_the_snapshots_fail_and_their_command_renews_them(edited_copy):
     failures = run_tests_of_the_app(edited_copy)
 
-    stages = ("dev", "prod", "distinct", "otherwise")
-    assert set(failures) == {f"test_stage_matches_its_snapshot[{stage}]" for stage in stages}
+    stages, variants = ("dev", "staging"), ("variant-distinct", "variant-otherwise")
+    assert set(failures) == {
+        *(f"test_stage_matches_its_snapshot[{stage}]" for stage in stages),
+        *(f"test_variant_matches_its_snapshot[{name}]" for name in variants),
+        "test_every_snapshot_has_a_stage",
+    }
     (command,) = {re.search(r"run `(.+?)`", message)[1] for message in failures.values()}
     result = run(["sh", "-c", command], edited_copy)
     assert result.returncode == 0, result.stdout + result.stderr
-    for stage in stages:
-        snapshot = edited_copy / f"tests/stacks/snapshots/{stage}.txt"
-        assert "resource BillingConsumerMapping" in snapshot.read_text("utf-8")
+    paths = (edited_copy / "tests/stacks/snapshots").iterdir()
+    snapshots = {path.stem: path.read_text("utf-8") for path in paths}
+    assert set(snapshots) == {*stages, *variants}
+    assert '"ShardCount":4' in snapshots["dev"]
+    for name, text in snapshots.items():
+        assert "resource BillingConsumerMapping" in text
+        assert ("ops@example.com" in text) == (name in stages)

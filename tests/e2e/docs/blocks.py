@@ -132,7 +132,7 @@ def _shortened(text: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def works(commands: str, name: str) -> str:
+def works(commands: str, name: str, folder: Path = ROOT) -> str:
     """Run the commands and return their output. ``aws`` is the tests' own copy of the AWS CLI."""
     if _NEEDS_SETUP.search(commands):
         require_path(AWS_CLI)
@@ -141,7 +141,7 @@ def works(commands: str, name: str) -> str:
     environment = kept | NO_ACCOUNT | {"NO_COLOR": "1", "npm_config_yes": "true"}
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", f"{define_aws}; {commands}"],
-        cwd=ROOT,
+        cwd=folder,
         env=environment,
         capture_output=True,
         text=True,

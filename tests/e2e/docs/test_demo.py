@@ -17,12 +17,14 @@ READERS = {
 
 
 @pytest.mark.long("it plays both rounds in real time, each client in a process of its own")
-def test_the_demo_reaches_every_consumer_once() -> None:
+def test_the_demo_reaches_every_consumer_once(shipped_app) -> None:
     (block,) = (each for each in blocks_of(ROOT / "README.md", ROOT) if each.text == DEMO)
-    printed = works(script(block), block.name)
+    # The copy shares the clone's .venv, so make must not install the copy into it.
+    command = script(block).replace("make ", "make --old-file=.venv/.installed ")
+    printed = works(command, block.name, shipped_app)
     assert re.search(r"In a simulation, .* 1 of 500 keys with the shardlane park policy", printed)
     for name, readers in READERS.items():
-        run = read_run(ROOT / "out/docs/demo" / name)
+        run = read_run(shipped_app / "out/docs/demo" / name)
         assert run.record.complete
         assert run.record.sent == SHORT_S * run.record.rate_per_s
         assert [consumer.label for consumer in run.record.consumers] == readers
@@ -32,5 +34,5 @@ def test_the_demo_reaches_every_consumer_once() -> None:
             assert sorted(sample.seq for sample in seen) == list(range(run.record.sent)), label
             assert all(sample.arrival_to_receive_ms > 0 for sample in seen), label
         assert {row.name for row in run.statistics} >= {"GetRecords.Success", "IteratorAge"}
-    page = (ROOT / "out/docs/demo/report.html").read_text(encoding="utf-8")
+    page = (shipped_app / "out/docs/demo/report.html").read_text(encoding="utf-8")
     assert "http://" not in page.replace("http://www.w3.org", "")

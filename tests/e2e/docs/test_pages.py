@@ -28,8 +28,8 @@ def test_every_shell_block_has_a_known_tag(block: Block) -> None:
     [each for each in SHELL if each.tag not in PARSED and not each.has_its_own_test],
     ids=lambda block: block.name,
 )
-def test_shell_block_works_as_written(block: Block) -> None:
-    works(script(block), block.name)
+def test_shell_block_works_as_written(block: Block, shipped_app) -> None:
+    works(script(block), block.name, shipped_app)
 
 
 @pytest.mark.parametrize(
@@ -65,9 +65,10 @@ def test_blocks_do_not_see_the_developers_account(monkeypatch):
 
 
 @pytest.mark.long("it runs the CDK command line")
-def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path):
+def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path, shipped_app):
     (block,) = (each for each in SHELL if each.page == "README.md" and " deploy" in each.text)
-    works(block.text.replace(" deploy", f" synth -q --no-notices --output {tmp_path}"), block.name)
+    command = block.text.replace(" deploy", f" synth -q --no-notices --output {tmp_path}")
+    works(command, block.name, shipped_app)
     assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
 
 
