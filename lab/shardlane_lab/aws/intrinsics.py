@@ -13,6 +13,11 @@ from shardlane_lab.aws.assembly import Stack
 from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, function_arn
 from shardlane_lab.errors import TemplateError
 
+SECRET = "AWS::SecretsManager::Secret"
+SECRET_ATTACHMENT = "AWS::SecretsManager::SecretTargetAttachment"
+SSM_PARAMETER = "AWS::SSM::Parameter"
+SECRET_SUFFIX = "locals"
+"""Replaces the six random characters at the end of a secret's ARN."""
 _TYPES: Mapping[str, tuple[str, str]] = {
     "AWS::Kinesis::Stream": ("Name", "arn:aws:kinesis:{at}:stream/{name}"),
     "AWS::Kinesis::StreamConsumer": ("ConsumerName", "{stream}/consumer/{name}:0"),
@@ -24,6 +29,8 @@ _TYPES: Mapping[str, tuple[str, str]] = {
     "AWS::DynamoDB::Table": ("TableName", "arn:aws:dynamodb:{at}:table/{name}"),
     "AWS::DynamoDB::GlobalTable": ("TableName", "arn:aws:dynamodb:{at}:table/{name}"),
     "AWS::Logs::LogGroup": ("LogGroupName", "arn:aws:logs:{at}:log-group:{name}:*"),
+    SECRET: ("Name", "arn:aws:secretsmanager:{at}:secret:{name}-" + SECRET_SUFFIX),
+    SSM_PARAMETER: ("Name", "arn:aws:ssm:{at}:parameter/{name}"),
     "AWS::IAM::Role": ("RoleName", "arn:aws:iam::{account}:role/{name}"),
     "AWS::KMS::Key": ("", "arn:aws:kms:{at}:key/{name}"),
     "AWS::CloudWatch::Alarm": ("AlarmName", "arn:aws:cloudwatch:{at}:alarm:{name}"),
@@ -31,7 +38,12 @@ _TYPES: Mapping[str, tuple[str, str]] = {
 }
 """The name property and the ARN format of each resource type. A stream consumer's ARN ends with its
 creation time, which a template cannot know, so 0 is used."""
-_REF_IS_ARN = ("AWS::SNS::Topic", "AWS::Kinesis::StreamConsumer", "AWS::Lambda::LayerVersion")
+_REF_IS_ARN = (
+    "AWS::SNS::Topic",
+    "AWS::Kinesis::StreamConsumer",
+    "AWS::Lambda::LayerVersion",
+    SECRET,
+)
 _MAX_NAME_LENGTHS = {
     "AWS::Kinesis::Stream": 128,
     "AWS::S3::Bucket": 63,
@@ -117,8 +129,15 @@ class Resolver:
         """Returns the resource's name. Unlike in CloudFormation, a generated name has no random
         suffix."""
         kind, properties = self._resource(stack, logical_id)
-        chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
+        try:
+            chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
+        except TemplateError:
+            if kind not in (SECRET, SSM_PARAMETER):
+                raise
+            chosen = None  # The resource is skipped, but a function that refers to it still runs.
         made = f"{stack.name}-{logical_id}"
+        if kind == SECRET:  # The CDK's secret_name expects one hyphen in a generated name.
+            made = f"{stack.name.replace('-', '')}-{logical_id}"
         if kind in _FIFO_PROPERTIES:
             is_fifo = self.resolve(stack, properties.get(_FIFO_PROPERTIES[kind]))
             made += ".fifo" * (format_parameter(is_fifo) == "true")
@@ -129,10 +148,11 @@ class Resolver:
 
     def arn(self, stack: Stack, logical_id: str) -> str:
         kind, properties = self._resource(stack, logical_id)
+        name = self.name(stack, logical_id)
         return _TYPES[kind][1].format(
             at=f"{self.region}:{self.account}",
             account=self.account,
-            name=self.name(stack, logical_id),
+            name=name.removeprefix("/") if kind == SSM_PARAMETER else name,
             stream=self.resolve(stack, properties.get("StreamARN")),
         )
 
@@ -140,6 +160,13 @@ class Resolver:
         """Returns ``value`` with every intrinsic function resolved."""
         resolved = self._resolve(stack, value)
         return None if resolved is _NO_VALUE else resolved
+
+    def entries(self, stack: Stack, value: Any) -> Properties:
+        """Returns the entries of an object, which can be conditional, without resolving them."""
+        match value:
+            case {"Fn::If": [condition, then, otherwise]}:
+                return self.entries(stack, then if self._condition(stack, condition) else otherwise)
+        return (self.resolve(stack, value) if _is_intrinsic(value) else value) or {}
 
     def _resource(self, stack: Stack, logical_id: str) -> tuple[str, Mapping[str, Any]]:
         resource = stack.resources.get(logical_id)
@@ -153,10 +180,8 @@ class Resolver:
             return [item for item in items if item is not _NO_VALUE]
         if not isinstance(value, Mapping):
             return value
-        if len(value) == 1:
-            name, argument = next(iter(value.items()))
-            if name == "Ref" or name.startswith("Fn::"):
-                return self._call(stack, name, argument)
+        if _is_intrinsic(value):
+            return self._call(stack, *next(iter(value.items())))
         resolved = {key: self._resolve(stack, item) for key, item in value.items()}
         return {key: item for key, item in resolved.items() if item is not _NO_VALUE}
 
@@ -217,6 +242,9 @@ class Resolver:
             return f"{function_arn(function, self.region, self.account)}:{qualifier}"
         if kind == "AWS::SQS::Queue":
             return self._queue_url(stack, name)
+        if kind == SECRET_ATTACHMENT:
+            with suppress(TemplateError):  # The secret can belong to another app.
+                return self.resolve(stack, properties.get("SecretId"))
         if kind == MAPPING:
             return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{stack.name}/{name}"))
         return self.arn(stack, name) if kind in _REF_IS_ARN else self.name(stack, name)
@@ -256,6 +284,10 @@ class Resolver:
             return self.arn(stack, logical_id)
         if name == _TYPES.get(kind, ("",))[0]:
             return self.name(stack, logical_id)
+        if (kind, name) == (SECRET, "Id"):
+            return self.arn(stack, logical_id)
+        if kind == SSM_PARAMETER and name in ("Type", "Value"):
+            return self.resolve(stack, properties.get(name))
         if (kind, name) == ("AWS::Lambda::Version", "Version"):
             return "1"
         if (kind, name) == ("AWS::SQS::Queue", "QueueUrl"):
@@ -321,6 +353,11 @@ class Resolver:
             case "Fn::Or":
                 return any(self._holds(stack, item) for item in argument)
         raise TemplateError(f"the condition function {name} is not supported locally")
+
+
+def _is_intrinsic(value: Any) -> bool:
+    names = list(value) if isinstance(value, Mapping) else []
+    return len(names) == 1 and (names[0] == "Ref" or names[0].startswith("Fn::"))
 
 
 def _find_in_map(stack: Stack, keys: Sequence[Any]) -> Any:

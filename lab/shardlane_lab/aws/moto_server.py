@@ -33,8 +33,10 @@ SERVICES = {
     "logs": "CloudWatch Logs",
     "monitoring": "CloudWatch",
     "s3": "S3",
+    "secretsmanager": "Secrets Manager",
     "sns": "SNS",
     "sqs": "SQS",
+    "ssm": "SSM",
     "sts": "STS",
 }
 """The allowed services, by signing name. moto's other services are rejected. Otherwise, a client

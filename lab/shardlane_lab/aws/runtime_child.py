@@ -19,10 +19,15 @@ def _end_with_parent(stdin: int) -> None:
     os.killpg(0, signal.SIGKILL)  # The sandbox has its own process group.
 
 
-def main() -> None:
+def end_group_with_lab() -> None:
+    """Starts a thread that kills this process group when standard input closes."""
     stdin, nothing = os.dup(0), os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)  # As on AWS, the handler's standard input is empty.
     threading.Thread(target=_end_with_parent, args=(stdin,), daemon=True).start()
+
+
+def main() -> None:
+    end_group_with_lab()
     from awslambdaric import lambda_runtime_client
     from awslambdaric.__main__ import main as run
 

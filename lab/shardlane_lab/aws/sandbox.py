@@ -303,11 +303,7 @@ class Sandbox:
         if self._process is None or self._killed:
             return
         self._killed = True
-        # Kill the group even if the process has exited, because its children may still be running.
-        # A group's ID is not reused while it has members. macOS raises PermissionError for a group
-        # in which every process has exited.
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        kill_group(self._process.pid)
 
     # --- the Runtime API ----------------------------------------------------------------------
 
@@ -380,6 +376,14 @@ class Sandbox:
 _ENDS_RUNTIME = ("Function.ResponseSizeTooLarge", "Sandbox.Timedout", "Runtime.ExitError")
 """The errors after which the process is unusable. The runtime client exits if its response is
 rejected."""
+
+
+def kill_group(pid: int) -> None:
+    """Kills a process's group, even if the process has exited, because its children may still be
+    running. A group's ID is not reused while it has members."""
+    # macOS raises PermissionError for a group in which every process has exited.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
 
 
 def _peak_memory_mb(pid: int) -> int | None:
@@ -482,22 +486,9 @@ def _python_path(config: FunctionConfig) -> list[str]:
 def sandbox_environment(
     config: FunctionConfig, runtime_api: str, log_stream: str, endpoints: Mapping[str, str]
 ) -> dict[str, str]:
-    """Returns a sandbox's environment: Lambda's variables and the function's own. The user's are
-    excluded, so that a handler cannot reach a real account or depend on the local shell.
-
-    ``endpoints`` has ``AWS_ENDPOINT_URL`` and its per-service forms. They override the function's
-    variables, and so do the variables that Lambda reserves. A service without an endpoint is
-    directed to a closed port instead of AWS.
-    """
-    return {
-        **{name: os.environ[name] for name in _KEPT if name in os.environ},
-        "LANG": "en_US.UTF-8",
-        "TZ": ":UTC",
-        "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
-        **config.environment,
+    """Returns a sandbox's environment: the local one, and the variables that Lambda reserves."""
+    return local_environment(config, endpoints) | {
         "_HANDLER": config.handler,
-        "AWS_REGION": config.region,
-        "AWS_DEFAULT_REGION": config.region,
         "AWS_EXECUTION_ENV": f"AWS_Lambda_{config.runtime}",
         "AWS_LAMBDA_FUNCTION_NAME": config.name,
         "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": str(config.memory_mb),
@@ -509,6 +500,24 @@ def sandbox_environment(
         "AWS_LAMBDA_LOG_STREAM_NAME": log_stream,
         "AWS_LAMBDA_RUNTIME_API": runtime_api,
         "LAMBDA_TASK_ROOT": str(config.code_folder.resolve()),
+    }
+
+
+def local_environment(config: FunctionConfig, endpoints: Mapping[str, str]) -> dict[str, str]:
+    """Returns the function's variables, with local endpoints and credentials. The user's are
+    excluded, so that the code cannot reach a real account or depend on the local shell.
+
+    ``endpoints`` has ``AWS_ENDPOINT_URL`` and its per-service forms. They override the function's
+    variables. A service without an endpoint is directed to a closed port instead of AWS.
+    """
+    return {
+        **{name: os.environ[name] for name in _KEPT if name in os.environ},
+        "LANG": "en_US.UTF-8",
+        "TZ": ":UTC",
+        "AWS_ENDPOINT_URL": "http://127.0.0.1:9",
+        **config.environment,
+        "AWS_REGION": config.region,
+        "AWS_DEFAULT_REGION": config.region,
         # Use dummy credentials, and disable the profiles and the metadata service.
         "AWS_ACCESS_KEY_ID": "local",
         "AWS_SECRET_ACCESS_KEY": "local",

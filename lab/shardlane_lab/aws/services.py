@@ -19,13 +19,15 @@ from botocore.config import Config
 from botocore.exceptions import ClientError, ParamValidationError
 
 from shardlane_cli.common.text import printable
+from shardlane_cli.lint.template import format_parameter
 from shardlane_lab.aws.batches import object_key
 from shardlane_lab.aws.blocking import finish_in_thread
 from shardlane_lab.aws.cloudwatch import Client
+from shardlane_lab.aws.intrinsics import SECRET, SECRET_SUFFIX, SSM_PARAMETER
 from shardlane_lab.aws.mapping import Destination
 from shardlane_lab.aws.sandbox import LOCAL_REGION
 from shardlane_lab.aws.template import ResourceSpec
-from shardlane_lab.errors import ProcessError
+from shardlane_lab.errors import ProcessError, TemplateError
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +37,10 @@ ENDPOINT_VARIABLES = (
     "AWS_ENDPOINT_URL_CLOUDWATCH_LOGS",
     "AWS_ENDPOINT_URL_DYNAMODB",
     "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL_SECRETS_MANAGER",
     "AWS_ENDPOINT_URL_SNS",
     "AWS_ENDPOINT_URL_SQS",
+    "AWS_ENDPOINT_URL_SSM",
     "AWS_ENDPOINT_URL_STS",
 )
 """The variables from which the AWS CLI and the SDKs read each service's endpoint."""
@@ -96,8 +100,8 @@ class LocalAws:
             process.stdin.close()
 
     def client(self, service: str) -> Any:
-        """Returns a botocore client for ``dynamodb``, ``sqs``, ``s3``, ``sns``, ``logs`` or
-        ``cloudwatch``. Its calls block, so make them in a thread."""
+        """Returns a botocore client for a local service, such as ``dynamodb``. Its calls block,
+        so make them in a thread."""
         return local_client(service, self.endpoint)
 
     def variables(self) -> dict[str, str]:
@@ -162,6 +166,7 @@ _QUEUE_ATTRIBUTES = (
     "ReceiveMessageWaitTimeSeconds",
     "VisibilityTimeout",
 )
+_GENERATED_VALUE = "placeholder"
 _TABLE_PARTS = ("AttributeDefinitions", "KeySchema", "LocalSecondaryIndexes")
 
 
@@ -174,7 +179,7 @@ def create_resources(resources: Iterable[ResourceSpec], client: Client) -> list[
     for each in resources:
         try:
             _CREATE[each.type](each.name, each.properties, client)
-        except (ClientError, ParamValidationError) as error:
+        except (ClientError, ParamValidationError, TemplateError) as error:
             reason = " ".join(str(error).split())
             log.warning("%s", printable(f"warning: skipped the {each.type} {each.name}: {reason}"))
         else:
@@ -231,6 +236,32 @@ def _log_group(name: str, properties: Properties, client: Client) -> None:
         logs.put_retention_policy(logGroupName=name, retentionInDays=days)
 
 
+def _secret(name: str, properties: Properties, client: Client) -> None:
+    """Creates a secret with the ARN that the functions receive, which a tag tells moto to use."""
+    secrets, value = client("secretsmanager"), properties.get("SecretString")
+    if "GenerateSecretString" in properties:
+        value = _generated_secret(properties["GenerateSecretString"])
+    content = {} if value is None else {"SecretString": format_parameter(value)}
+    tag = {"Key": "_custom_id_", "Value": SECRET_SUFFIX}
+    secrets.create_secret(Name=name, Tags=[tag], **content)
+    secrets.untag_resource(SecretId=name, TagKeys=[tag["Key"]])
+
+
+def _generated_secret(rule: Properties) -> str:
+    if "GenerateStringKey" not in rule:
+        return _GENERATED_VALUE
+    try:
+        fields = json.loads(rule.get("SecretStringTemplate", ""))
+        return json.dumps(fields | {rule["GenerateStringKey"]: _GENERATED_VALUE})
+    except (TypeError, ValueError):
+        raise TemplateError("SecretStringTemplate must be the text of a JSON object") from None
+
+
+def _parameter(name: str, properties: Properties, client: Client) -> None:
+    value = format_parameter(properties.get("Value", ""))
+    client("ssm").put_parameter(Name=name, Type=properties.get("Type"), Value=value)
+
+
 _CREATE: Mapping[str, Callable[[str, Properties, Client], None]] = {
     "AWS::SQS::Queue": _queue,
     "AWS::SNS::Topic": _topic,
@@ -238,6 +269,8 @@ _CREATE: Mapping[str, Callable[[str, Properties, Client], None]] = {
     "AWS::DynamoDB::Table": _table,
     "AWS::DynamoDB::GlobalTable": _table,
     "AWS::Logs::LogGroup": _log_group,
+    SECRET: _secret,
+    SSM_PARAMETER: _parameter,
 }
 
 

@@ -2,7 +2,7 @@
 
 ::
 
-    Template ─┬─ local AWS (moto)          queues, topics, buckets, tables, logs, metrics
+    Template ─┬─ local AWS (moto)          queues, topics, buckets, tables, secrets, logs, metrics
               ├─ local Kinesis (HTTP)      streams and consumers
               └─ functions in sandboxes ── event source mappings on the streams
                         └───────────────── Lambda API (HTTP)
@@ -35,6 +35,7 @@ from shardlane_lab.aws.mapping_config import MappingIdentity
 from shardlane_lab.aws.sandbox import LOCAL_REGION, FunctionConfig, InvokeResult, system_wall_ms
 from shardlane_lab.aws.schedules import ScheduleSpec
 from shardlane_lab.aws.services import LocalAws, create_resources, destination
+from shardlane_lab.aws.setup_script import SetupScript
 from shardlane_lab.aws.template import MappingSpec, Template
 from shardlane_lab.errors import InvocationRefused, LabError
 from shardlane_lab.kinesis.client import InProcessKinesis
@@ -58,6 +59,8 @@ class StackOptions:
     seed: int = 0
     watch: bool = False
     """Whether to reload a function after its files are edited."""
+    setup: SetupScript | None = None
+    """A script that runs after the resources are created and before the functions start."""
 
 
 class LocalStack:
@@ -138,8 +141,11 @@ class LocalStack:
         await self._start_kinesis()
         self._stack.push_async_callback(self._lambda.stop)
         await self._lambda.start()
-        for config in self._template.functions:
-            self._add_function(self._with_arns(config))
+        configs = [self._with_arns(config) for config in self._template.functions]
+        if self._options.setup is not None:
+            await self._options.setup.run(configs, self._endpoints())
+        for config in configs:
+            self._add_function(config)
         await asyncio.gather(*(each.start() for each in self.functions.values()))
         for spec in self._template.mappings:
             await self.run_mapping(spec)

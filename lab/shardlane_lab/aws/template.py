@@ -18,6 +18,9 @@ from shardlane_lab.aws.intrinsics import (
     FUNCTION,
     MAPPING,
     NESTED_STACK,
+    SECRET,
+    SECRET_ATTACHMENT,
+    SSM_PARAMETER,
     Properties,
     Resolver,
     function_name_of,
@@ -27,6 +30,7 @@ from shardlane_lab.aws.nested_stacks import with_nested
 from shardlane_lab.aws.property_types import typed
 from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, FunctionConfig
 from shardlane_lab.aws.schedules import ScheduleSpec, has_rate, schedules_of
+from shardlane_lab.aws.variables import can_redirect_requests
 from shardlane_lab.errors import LabError, MappingError, TemplateError, UnknownFunction
 
 T = TypeVar("T")
@@ -101,7 +105,7 @@ class Template:
     mappings: tuple[MappingSpec, ...]
     schedules: tuple[ScheduleSpec, ...] = ()
     others: tuple[ResourceSpec, ...] = ()
-    """Queues, topics, buckets, tables and log groups."""
+    """Queues, topics, buckets, tables, log groups, secrets and parameters."""
     skipped: tuple[Skipped, ...] = ()
     unsupported_types: tuple[str, ...] = ()
     """The app's resource types that have no local counterpart, other than permissions."""
@@ -130,16 +134,30 @@ BEHIND_MOTO = (
     "AWS::DynamoDB::Table",
     "AWS::DynamoDB::GlobalTable",
     "AWS::Logs::LogGroup",
+    SECRET,
+    SSM_PARAMETER,
 )
+_VALUE_PROPERTIES = {
+    SECRET: ("GenerateSecretString", "Name", "SecretString"),
+    SSM_PARAMETER: ("Name", "Type", "Value"),
+}
+"""What is read of a secret or parameter. Its value can refer to any resource, so a failure to
+resolve it is not an error of the app."""
 _STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
 _LAYER, _RULE = "AWS::Lambda::LayerVersion", "AWS::Events::Rule"
 _LOCAL_TYPES = (*BEHIND_MOTO, _STREAM, _CONSUMER, FUNCTION, MAPPING, _LAYER, _RULE, NESTED_STACK)
-_PASSIVE_PREFIXES = ("AWS::CDK::", "AWS::CloudWatch::", "AWS::IAM::", "AWS::KMS::")
+_PASSIVE_PREFIXES = (
+    "AWS::CDK::",
+    "AWS::CloudWatch::",
+    "AWS::IAM::",
+    "AWS::KMS::",
+    SECRET_ATTACHMENT,
+)
 _PASSIVE_SUFFIXES = ("Policy", "::Permission", "::Alias", "::Version", "::EventInvokeConfig")
 """Resources of these types have no effect on a local run, so their absence is not reported."""
 _DESTINATION_TYPES = {"sqs": "AWS::SQS::Queue", "sns": "AWS::SNS::Topic", "s3": "AWS::S3::Bucket"}
 _FUNCTION_PROPERTIES = (
-    *("Code", "Environment", "Handler", "LoggingConfig", "MemorySize"),
+    *("Code", "Handler", "LoggingConfig", "MemorySize"),
     *("ReservedConcurrentExecutions", "Runtime", "Timeout"),
 )
 """Other properties, such as ``VpcConfig``, often refer to resources outside the app."""
@@ -165,15 +183,22 @@ def read_assembly(
 
 
 def read_supported(
-    folder: Path, *, region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT
+    folder: Path,
+    *,
+    region: str = LOCAL_REGION,
+    account: str = LOCAL_ACCOUNT,
+    variables: Mapping[str, str] | None = None,
 ) -> Template:
-    """Reads the parts of a cloud assembly that can run locally, and lists the others."""
+    """Reads the parts of a cloud assembly that can run locally, and lists the others.
+
+    ``variables`` are set in every function. The values that they replace are not resolved.
+    """
     app = _App(folder, region, account)
     streams = app.read(_stream, _STREAM)
     consumers = app.read(_consumer, _CONSUMER)
     # The CDK adds inline functions of its own, so an inline function runs only if it has a mapping.
     mapped = {each.function for each in app.read(_mapping, MAPPING, is_quiet=True)}
-    functions = app.read(partial(_function, mapped=mapped), FUNCTION)
+    functions = app.read(partial(_function, mapped=mapped, overrides=variables or {}), FUNCTION)
     names = {each.name for each in functions}
     mappings = app.read(partial(_runnable_mapping, functions=names), MAPPING)
     rules = app.read(_schedules, _RULE)
@@ -247,10 +272,12 @@ class _App:
         reason = str(error).removeprefix(f"{where}: ")
         with suppress(TemplateError):
             name = self.resolver.name(stack, logical_id)
-        is_error = stack.parent is None and not isinstance(error, _NotSupported)
+        kind = stack.resources[logical_id]["Type"]
+        is_optional = isinstance(error, _NotSupported) or kind in _VALUE_PROPERTIES
+        is_error = stack.parent is None and not is_optional
         skipped = Skipped(
             where=where,
-            type=stack.resources[logical_id]["Type"],
+            type=kind,
             reason=reason,
             name=name,
             error=type(error)(f"{where}: {reason}") if is_error else None,
@@ -275,10 +302,11 @@ def _consumer(app: _App, stack: Stack, logical_id: str) -> ConsumerSpec:
 
 
 def _resource(app: _App, stack: Stack, logical_id: str) -> ResourceSpec:
+    kind = stack.resources[logical_id]["Type"]
     return ResourceSpec(
-        type=stack.resources[logical_id]["Type"],
+        type=kind,
         name=app.resolver.name(stack, logical_id),
-        properties=app.properties(stack, logical_id),
+        properties=app.properties(stack, logical_id, _VALUE_PROPERTIES.get(kind)),
     )
 
 
@@ -294,7 +322,9 @@ def _schedules(app: _App, stack: Stack, logical_id: str) -> list[ScheduleSpec]:
     return list(schedules_of(app.properties(stack, logical_id)))
 
 
-def _function(app: _App, stack: Stack, logical_id: str, mapped: set[str]) -> FunctionConfig:
+def _function(
+    app: _App, stack: Stack, logical_id: str, mapped: set[str], overrides: Mapping[str, str]
+) -> FunctionConfig:
     resolver, given = app.resolver, stack.resources[logical_id].get("Properties", {})
     runtime, code = given.get("Runtime"), given.get("Code", {})
     if not isinstance(runtime, str) or not runtime.startswith("python"):
@@ -304,7 +334,7 @@ def _function(app: _App, stack: Stack, logical_id: str, mapped: set[str]) -> Fun
     ):
         raise _NotSupported(_ONLY_PYTHON)
     properties = app.properties(stack, logical_id, _FUNCTION_PROPERTIES)
-    variables = properties.get("Environment", {}).get("Variables", {})
+    variables = _variables(resolver, stack, given.get("Environment"), overrides)
     layers = list(_layers(app, stack, given.get("Layers", [])))
     role_arn = None
     with suppress(TemplateError):  # Permissions are not enforced, so any role will do.
@@ -316,7 +346,7 @@ def _function(app: _App, stack: Stack, logical_id: str, mapped: set[str]) -> Fun
             code_folder=_code_folder(stack, properties["Code"]),
             layer_folders=tuple(each for each in layers if isinstance(each, Path)),
             missing_layers=tuple(each for each in layers if isinstance(each, str)),
-            environment={name: str(value) for name, value in variables.items()},
+            environment=variables,
             timeout_s=float(properties.get("Timeout", 3)),
             memory_mb=properties.get("MemorySize", 128),
             runtime=properties["Runtime"],
@@ -328,6 +358,25 @@ def _function(app: _App, stack: Stack, logical_id: str, mapped: set[str]) -> Fun
         )
     except ValueError as error:
         raise TemplateError(str(error)) from error
+
+
+def _variables(
+    resolver: Resolver, stack: Stack, environment: Any, overrides: Mapping[str, str]
+) -> dict[str, str]:
+    """Resolves a function's variables. The error names every variable that has no local value."""
+    declared = resolver.entries(stack, resolver.entries(stack, environment).get("Variables"))
+    variables, errors = {}, {}
+    for name, value in {**declared, **overrides}.items():
+        try:
+            if (resolved := resolver.resolve(stack, value)) is not None:
+                variables[name] = str(resolved)
+        except TemplateError as error:
+            errors[name] = f"{error} (in the variable {name})"
+    if errors:
+        options = [f"--env {name}=VALUE" for name in errors if not can_redirect_requests(name)]
+        remedy = f". Pass {' '.join(options)} to `invoke` or `up`" if options else ""
+        raise TemplateError("; ".join(errors.values()) + remedy)
+    return variables
 
 
 def _layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:

@@ -23,12 +23,14 @@ from shardlane_cli.common.payloads import (
 )
 from shardlane_cli.common.terminal import pluralize
 from shardlane_lab.aws.sample_events import arrived_at, event_of
+from shardlane_lab.cli.local_inputs import add_local_inputs, setup_script
 from shardlane_lab.cli.options import ASSEMBLY, add_app, assembly_folder
 from shardlane_lab.cli.services import log_text
 from shardlane_lab.errors import LabError
 
 if TYPE_CHECKING:
     from shardlane_lab.aws.sandbox import InvokeResult
+    from shardlane_lab.aws.setup_script import SetupScript
     from shardlane_lab.aws.template import Template
 
 MAX_KEY_CHARACTERS = 256
@@ -69,6 +71,7 @@ def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         help="print the prepared event instead of running the function, such as for "
         "`aws lambda invoke`; the app is read only with --key",
     )
+    add_local_inputs(parser)
     add_app(parser)
     parser.set_defaults(execute=execute_invoke)
 
@@ -97,7 +100,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
     if given.assembly is None:
         _note("Synthesizing the CDK app …")
     folder = assembly_folder(given)
-    deployed = read_supported(folder)
+    deployed = read_supported(folder, variables=given.variables)
     if given.assembly is None:
         _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
     function = find_function(deployed, folder, given.function)
@@ -118,7 +121,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
         return event_of(content, given.key, stream, now_ms)
 
     alone = replace(deployed, functions=(function,), mappings=(), schedules=())
-    result = asyncio.run(_invoked(alone, event_at))
+    result = asyncio.run(_invoked(alone, event_at, setup_script(given)))
     for line in result.log_lines:
         _note(log_text(line))
     print(json.dumps(result.payload if result.error is None else result.error, indent=2))
@@ -128,10 +131,12 @@ def execute_invoke(given: argparse.Namespace) -> int:
     return 0 if result.error is None else 1
 
 
-async def _invoked(alone: Template, event_at: Callable[[float], dict[str, Any]]) -> InvokeResult:
-    from shardlane_lab.aws.stack import LocalStack
+async def _invoked(
+    alone: Template, event_at: Callable[[float], dict[str, Any]], setup: SetupScript | None
+) -> InvokeResult:
+    from shardlane_lab.aws.stack import LocalStack, StackOptions
 
-    async with LocalStack(alone) as stack:
+    async with LocalStack(alone, StackOptions(setup=setup)) as stack:
         (function,) = stack.functions.values()
         return await function.invoke(event_at(time.time() * 1000))
 

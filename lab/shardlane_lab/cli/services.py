@@ -14,6 +14,7 @@ from textwrap import indent
 from typing import TYPE_CHECKING, TypeVar
 
 from shardlane_cli.common.text import printable
+from shardlane_lab.cli.local_inputs import add_local_inputs, setup_script
 from shardlane_lab.cli.options import add_app, assembly_folder
 from shardlane_lab.errors import FilterError, LabError
 from shardlane_lab.virtual_time import end_task
@@ -159,9 +160,10 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "up",
         help="run a CDK app's streams, functions and tables locally",
         description="Runs the app's streams, stream consumers, functions and event source "
-        "mappings, with local DynamoDB, SQS, SNS, S3 and CloudWatch services. Prints the "
-        "environment variables for the AWS CLI and SDKs, followed by the function logs. All "
-        "services listen on 127.0.0.1 and discard their data when you press Ctrl+C.",
+        "mappings, with local DynamoDB, SQS, SNS, S3, CloudWatch, Secrets Manager and SSM "
+        "Parameter Store services. Prints the environment variables for the AWS CLI and SDKs, "
+        "followed by the function logs. All services listen on 127.0.0.1 and discard their data "
+        "when you press Ctrl+C.",
     )
     for name, what in (("--kinesis-port", "Kinesis"), ("--aws-port", "the other services")):
         of = f"port for {what} (default: any free port)"
@@ -171,12 +173,7 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
     parser.add_argument(
         "--json", action="store_true", help="print the variables as JSON, and logs to stderr"
     )
-    parser.add_argument(
-        "--env",
-        type=Path,
-        metavar="FILE",
-        help="write the variables to FILE for other shells to source; it is deleted on exit",
-    )
+    add_local_inputs(parser, writes_file=True)
     parser.add_argument(
         "--verbose",
         action="store_true",
@@ -202,7 +199,7 @@ def execute_up(given: argparse.Namespace) -> int:
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
-    deployed = skip_invalid_filters(read_supported(assembly))
+    deployed = skip_invalid_filters(read_supported(assembly, variables=given.variables))
     functions = (with_local_packages(function, assembly) for function in deployed.functions)
     deployed = replace(deployed, functions=tuple(functions))
     report(deployed.functions, given.assembly, given.context or ())
@@ -247,6 +244,7 @@ def _options_up(given: argparse.Namespace) -> StackOptions:
         timing=PollTiming.measured() if measured else PollTiming.exact(),
         seed=given.seed,
         watch=given.watch,
+        setup=setup_script(given),
     )
 
 
@@ -265,15 +263,18 @@ async def _serve(deployed: Template, options: StackOptions, given: argparse.Name
                 flush=True,
             )
 
-    async with LocalStack(deployed, options, on_log=None if given.quiet else show) as stack:
-        _say_up(stack.variables(), given)
-        failing = asyncio.create_task(stack.wait())
-        stopping = asyncio.create_task(stopped.wait())
-        done, _ = await asyncio.wait((failing, stopping), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        if failing in done:
-            failing.result()  # This raises the exception of the component that failed.
-        await end_task(failing)
+    async def run() -> None:
+        async with LocalStack(deployed, options, on_log=None if given.quiet else show) as stack:
+            _say_up(stack.variables(), given)
+            await stack.wait()
+
+    # A signal also interrupts the start, because a setup script can run for any length of time.
+    running, stopping = asyncio.create_task(run()), asyncio.create_task(stopped.wait())
+    done, _ = await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    if running in done:
+        running.result()  # This raises the exception of the component that failed.
+    await end_task(running)
     if given.env is not None:
         # A leftover environment file would point clients to a stack that has stopped.
         given.env.unlink(missing_ok=True)
