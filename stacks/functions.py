@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from aws_cdk import Annotations, CfnOutput, Stack
 from aws_cdk import aws_kinesis as kinesis
+from aws_cdk import aws_lambda as lambda_
 from pydantic import ValidationError
 
 from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps, Policy
-from stacks.constructs.function import ConsumerFunction
+from stacks.constructs.function import RESERVED_ARGUMENTS, ConsumerFunction, reject_reserved
 from stacks.errors import SettingsError
 from stacks.requirements_layer import add_requirements_layer
 from stacks.settings import ConsumerSettings, settings_error
@@ -20,6 +22,15 @@ from stacks.stage import StageConfig
 
 LOAD_TIMEOUT_S = 900
 MAX_FUNCTION_NAME = 64
+_RESERVED_ARGUMENTS = RESERVED_ARGUMENTS | {
+    "code": "Put the code in the function's folder.",
+    "handler": "Define lambda_handler in the folder's handler.py.",
+    "architecture": "Set the stage's architecture in cdk.json.",
+    "function_name": "Pass the name in FunctionNames.",
+    "log_group": "Pass the group's name in FunctionNames.",
+    "log_retention": "Set the stage's log_retention_days in cdk.json.",
+    "log_removal_policy": "Set the stage's removal in cdk.json.",
+}
 
 
 @dataclass(frozen=True)
@@ -43,7 +54,7 @@ def add_latency_consumer(
     if kind not in ("standard", "efo"):
         raise SettingsError(
             f"kind must be standard or efo, got {kind!r}. To add another consumer, see "
-            "docs/getting-started/deploy.md#add-your-own-consumer"
+            "docs/getting-started/own-consumer.md#add-your-own-consumer"
         )
     stack, stage, name, label = shared.stack, shared.stage, kind.capitalize(), f"lambda-{kind}"
     settings = stage.settings.standard if kind == "standard" else stage.settings.efo
@@ -109,13 +120,18 @@ def add_function(
     timeout_s: int,
     environment: dict[str, str] | None = None,
     reserved_concurrency: int | None = None,
+    layers: Sequence[lambda_.ILayerVersion] | None = None,
+    **options: Any,
 ) -> ConsumerFunction:
     """Adds ``functions/<folder>/handler.py`` with the stage's layers, a role and a log group.
 
     The packages in the folder's ``requirements.txt``, if it has one, become another layer.
+    ``layers`` adds to these. ``options``, such as ``vpc``, ``tracing`` or ``role``, are passed to
+    ``aws_lambda.Function``. One that the app sets itself raises a ``TypeError``.
     """
+    reject_reserved(options, _RESERVED_ARGUMENTS)
     stage, settings = shared.stage, shared.stage.settings
-    layers = list(shared.layers)
+    layers = [*shared.layers, *(layers or ())]
     if packages := add_requirements_layer(shared.stack, stage, folder):
         layers.append(packages)
     return ConsumerFunction(
@@ -133,6 +149,7 @@ def add_function(
         removal_policy=stage.removal,
         name=names.function,
         reserved_concurrency=reserved_concurrency,
+        **options,
     )
 
 

@@ -151,7 +151,7 @@ def rule_for(path: Path, root: Path, rule: Rule) -> Rule:
     if rule.folder != "functions":
         return rule
     folder = root.joinpath(*path.relative_to(root).parts[:2])
-    own = {file.relative_to(folder).with_suffix("").parts[0] for file in folder.rglob("*.py")}
+    own = {file.relative_to(folder).with_suffix("").parts[0] for file in _list_sources(folder)}
     return replace(
         rule,
         top_level=(*rule.top_level, *own),
@@ -161,9 +161,15 @@ def rule_for(path: Path, root: Path, rule: Rule) -> Rule:
     )
 
 
+def _list_sources(folder: Path) -> list[Path]:
+    """Return the folder's Python files, except those in a function's virtual environment."""
+    paths = folder.rglob("*.py")
+    return sorted(path for path in paths if ".venv" not in path.relative_to(folder).parts)
+
+
 def breaches(root: Path) -> Iterator[str]:
     for rule in RULES:
-        for path in sorted((root / rule.folder).rglob("*.py")):
+        for path in _list_sources(root / rule.folder):
             tree = ast.parse(path.read_text(encoding="utf-8"))
             for module, line, _ in imports(tree):
                 if not allowed(module, rule_for(path, root, rule)):

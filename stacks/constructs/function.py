@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from aws_cdk import BundlingOptions, Duration, RemovalPolicy
 from aws_cdk import aws_iam as iam
@@ -27,9 +27,21 @@ LEFTOVERS = [
     "**/.ruff_cache",
     "**/.pytest_cache",
     "**/.DS_Store",
+    "**/.venv",
 ]
 """Files that tools generate in a source folder. They differ between machines, so they would change
 an asset's hash and update the function at every deployment."""
+RESERVED_ARGUMENTS = {
+    "runtime": f"The app's functions and their packages use {RUNTIME.name}.",
+    "memory_size": "Pass memory_mb instead.",
+    "timeout": "Pass timeout_s instead.",
+    "reserved_concurrent_executions": "Pass reserved_concurrency instead.",
+    "function_name": "Pass name instead.",
+    "log_group": "Pass log_group_name instead.",
+    "log_retention": "Pass log_retention_days instead.",
+    "log_removal_policy": "Pass removal_policy instead.",
+}
+"""The arguments of ``aws_lambda.Function`` that ``ConsumerFunction`` sets, with advice for each."""
 
 
 class DependenciesLayer(lambda_.LayerVersion):
@@ -64,7 +76,11 @@ class DependenciesLayer(lambda_.LayerVersion):
 
 
 class ConsumerFunction(Construct):
-    """A function with its role and log group. ``KeyedConsumer`` connects it to a stream."""
+    """A function with its role and log group. ``KeyedConsumer`` connects it to a stream.
+
+    ``options`` are passed to ``aws_lambda.Function``. Those in ``RESERVED_ARGUMENTS`` raise a
+    ``TypeError``.
+    """
 
     def __init__(
         self,
@@ -83,7 +99,10 @@ class ConsumerFunction(Construct):
         name: str | None = None,
         log_group_name: str | None = None,
         reserved_concurrency: int | None = None,
+        role: iam.IRole | None = None,
+        **options: Any,
     ) -> None:
+        reject_reserved(options, RESERVED_ARGUMENTS)
         super().__init__(scope, construct_id)
         # A log group that Lambda creates never expires. By default this one has a generated name,
         # because a retained group with a fixed name would block the next deployment.
@@ -108,8 +127,9 @@ class ConsumerFunction(Construct):
             layers=list(layers),
             environment=dict(environment),
             log_group=self.log_group,
-            role=self._create_role(),
+            role=self._prepare_role(role, in_vpc=options.get("vpc") is not None),
             reserved_concurrent_executions=reserved_concurrency,
+            **options,
         )
         add_package_check(self.function)
         # The CDK declares the dependency on the role twice, as a reference and as DependsOn, so
@@ -118,17 +138,32 @@ class ConsumerFunction(Construct):
             "cfn-lint", {"config": {"ignore_checks": ["W3005"]}}
         )
 
-    def _create_role(self) -> iam.Role:
-        """Returns a role that can write only to the function's log group. The managed policy
-        AWSLambdaBasicExecutionRole would allow every log group of the account."""
-        role = iam.Role(self, "Role", assumed_by=iam.ServicePrincipal("lambda.amazonaws.com"))
-        role.add_to_policy(
+    def _prepare_role(self, role: iam.IRole | None, *, in_vpc: bool) -> iam.IRole:
+        """Returns ``role`` or a new role, with access to the function's log group and network.
+
+        The managed policy AWSLambdaBasicExecutionRole is not used, because it would allow every
+        log group of the account.
+        """
+        if role is None:
+            role = iam.Role(self, "Role", assumed_by=iam.ServicePrincipal("lambda.amazonaws.com"))
+        # CloudFormation cannot attach an AWS managed policy to an imported role.
+        if in_vpc and iam.Role.is_role(role):
+            policy_name = "service-role/AWSLambdaVPCAccessExecutionRole"
+            role.add_managed_policy(iam.ManagedPolicy.from_aws_managed_policy_name(policy_name))
+        role.add_to_principal_policy(
             iam.PolicyStatement(
                 actions=["logs:CreateLogStream", "logs:PutLogEvents"],
                 resources=[self.log_group.log_group_arn],
             )
         )
         return role
+
+
+def reject_reserved(options: Mapping[str, Any], advice: Mapping[str, str]) -> None:
+    """Raises a ``TypeError`` for the first option that has an entry in ``advice``."""
+    for name in options:
+        if name in advice:
+            raise TypeError(f"{name} cannot be passed, because the app sets it. {advice[name]}")
 
 
 def retain_days(group: logs.LogGroup, days: int) -> None:

@@ -221,6 +221,8 @@ LEFTOVERS = [
     PACKAGE / ".mypy_cache" / "3.11" / "cache.json",
     Path("layers/shardlane/python/shardlane.egg-info/PKG-INFO"),
     Path("functions/order_latency/__pycache__/handler.cpython-313.pyc"),
+    Path("functions/order_latency/.venv/pyvenv.cfg"),
+    Path("functions/order_latency/.venv/lib/python3.13/site-packages/six.py"),
     Path("layers/dependencies/__pycache__/x.cpython-313.pyc"),
 ]
 

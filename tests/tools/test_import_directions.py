@@ -73,6 +73,7 @@ def test_a_function_may_import_its_own_modules_as_lambda_finds_them(tmp_path: Pa
     files = {
         "billing/handler.py": "import prices, tax.eu.rates\nfrom .prices import total",
         "billing/prices.py": "",
+        "billing/.venv/lib/six.py": "import requests",
         "billing/tax/eu/rates.py": "import prices\nfrom .. import eu\nfrom ... import prices",
         "shipping/handler.py": "import prices, tax, functions.shipping.prices",
         "shipping/prices.py": "",
