@@ -398,6 +398,12 @@ class ConsumerAlarms(AlarmGroup):
             )
         if "dead" in self.by_name:
             self.node.add_validation(DeadAlarmCheck(self.by_name["dead"]))
+        if 0 < props.late_after_s <= watched.batching_window_s:
+            Annotations.of(self).add_info(
+                f"Records can wait for the batching window of {watched.batching_window_s} seconds, "
+                f"so the iterator-age alarm, whose threshold is {props.late_after_s} seconds, can "
+                "fire for a healthy consumer. Shorten the window, or raise late_after_s above it."
+            )
 
     def _with_age_warning(self, reason: str) -> str:
         """Adds the age limit to the description of an alarm on a function that is not invoked.

@@ -96,6 +96,8 @@ class MappingProps(MappingSettings):
         policy (Policy): What happens to a record that keeps failing. Default: `PARK`.
         batch_size (int): The maximum records per batch or redrive, 1 to 10,000. Default: 100.
         batching_window_s (int): How long Lambda waits to fill a batch, 0 to 300. Default: 0.
+            With 60 or more, the `iterator-age` alarm can fire for a healthy consumer, unless you
+            raise `AlarmProps.late_after_s`.
         parallelization_factor (int): Concurrent batches per shard, 1 to 10. Above 1, keys inside
             aggregated records lose their order. Default: 1.
         starting_position (str): `TRIM_HORIZON` (default), `LATEST` or `AT_TIMESTAMP`, as text or
