@@ -35,9 +35,11 @@ nav:
   - Tasks:
       - Installation: getting-started/installation.md
       - Migrating from Powertools: migration/powertools.md
+      - Deploy a converted function: migration/deploying.md
       - Deploy with the CDK: guides/cdk.md
       - Deploy with TypeScript, SAM or Terraform: guides/sam-and-terraform.md
       - Deploy this repository's app: getting-started/deploy.md
+      - Add your own consumer: getting-started/own-consumer.md
       - Verify shardlane in your account: lab/deploying.md
       - Write and test:
           - Lambda processor: guides/lambda.md

@@ -18,6 +18,7 @@ from stacks.constructs.dashboard import (
     graph,
     iterator_age_graph,
     parking_graphs,
+    percentile_graph,
     queue_graphs,
     throttle_graphs,
     throughput_graphs,
@@ -81,8 +82,8 @@ class StageDashboard(SectionedDashboard):
         on_failure: sqs.IQueue | s3.IBucket,
     ) -> None:
         """``consumers`` maps the functions' labels to their metrics. Only the two latency consumers
-        have latency and cost lines. ``fan_out`` names all stream consumers. The stack's alarms must
-        already exist."""
+        have receive times and costs. ``fan_out`` names all stream consumers. The stack's alarms
+        must already exist."""
         settings = stage.settings
         # Dashboards are global, so the same stage in two Regions needs two names.
         name = settings.dashboard_name or f"{stage.prefix}-{stack.region}"
@@ -97,6 +98,7 @@ class StageDashboard(SectionedDashboard):
             _arrival_to_receive_graph(settings, labels, ["p99", "p90"]),
             _send_to_arrival_graph(settings, labels),
             iterator_age_graph(watched, LATENCY_WIDTH),
+            *_arrival_to_handler_graphs(watched),
         )
         self._add_section("Parking lot", *parking_graphs(watched))
         self._add_section(
@@ -130,6 +132,19 @@ def _arrival_to_receive_graph(
     lines = _latency_lines(settings, "ArrivalToReceive", labels, percentiles)
     title = f"Arrival to receive (ms): {' and '.join(percentiles)}"
     return graph(title, lines, width=LATENCY_WIDTH)
+
+
+def _arrival_to_handler_graphs(consumers: Sequence[Watched]) -> list[cloudwatch.GraphWidget]:
+    """Returns a graph for each consumer that has ``latency_metric``. That metric includes the wait
+    within a batch, so it cannot be compared with the time from arrival to receipt."""
+    return [
+        percentile_graph(
+            f"Arrival to handler (ms): {watched.consumer}",
+            watched.of_processor("ArrivalToHandlerLatency"),
+        )
+        for watched in consumers
+        if watched.latency_metric
+    ]
 
 
 def _send_to_arrival_graph(

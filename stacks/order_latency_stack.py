@@ -35,7 +35,7 @@ class OrderLatencyStack(Stack):
         efo = add_latency_consumer(shared, "efo", source=orders.for_lambda, alarms=alarms)
         consumers = {"lambda-standard": standard.watched, "lambda-efo": efo.watched}
 
-        # Add your own consumers here: docs/getting-started/deploy.md#add-your-own-consumer
+        # Add your own consumers here: docs/getting-started/own-consumer.md
 
         StreamAlarms(orders, "Alarms", stream_name=orders.stream.stream_name, props=alarms)
 

@@ -17,6 +17,7 @@ from constructs import Construct
 from .adoption import adopt
 from .alarms import AlarmProps, ConsumerAlarms
 from .event_filters import filter_warnings
+from .fan_out_checks import SharedStreamConsumerCheck
 from .function_checks import check_target, timeout_s_of, warnings_about
 from .mapping_props import ENDLESS_AGE_S, MappingProps
 from .metrics import Watched
@@ -51,7 +52,8 @@ class KeyedConsumer(Construct):
             a failing batch after 10 retries by default, which can take under two minutes. See
             `MappingProps`.
         adopts: The event source that you previously passed to `add_event_source`. Its mapping is
-            updated in place and keeps its position in the stream.
+            updated in place and keeps its position in the stream. Lambda updates the function
+            before the mapping, so follow docs/migration/deploying.md, or records can be lost.
         on_failure: The destination for batches that Lambda discards. Default: a new queue.
         alarms: The alarm settings, or `None` to create no alarms.
         latency_metric: Whether the function publishes `ArrivalToHandlerLatency`.
@@ -121,6 +123,8 @@ class KeyedConsumer(Construct):
         resource = cast(lambda_.CfnEventSourceMapping, self.mapping.node.default_child)
         self._configure_mapping(resource)
         _set_state(resource, paused)
+        if self.source.consumer is not None:
+            self.node.add_validation(SharedStreamConsumerCheck(self, resource))
         self._grant(function)
         schedule = RedriveSchedule(
             self,
@@ -252,6 +256,7 @@ class KeyedConsumer(Construct):
             on_failure_queue=queue,
             max_record_age_s=age_s,
             batching_window_s=self.props.batching_window_s,
+            latency_metric=self.latency_metric,
         )
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:

@@ -138,6 +138,7 @@ class Watched:
             messages.
         max_record_age_s: The age at which the mapping discards records, if it has such a limit.
         batching_window_s: The mapping's batching window.
+        latency_metric: Whether the function publishes `ArrivalToHandlerLatency`.
 
     Example:
         ```python
@@ -164,6 +165,7 @@ class Watched:
     on_failure_queue: OnFailureQueue | None = None
     max_record_age_s: int | None = None
     batching_window_s: int = 0
+    latency_metric: bool = False
 
     @property
     def _unqualified_name(self) -> str:

@@ -64,7 +64,7 @@ def clean(target: Path) -> None:
         raise BundleError(
             f"the layer must be pure Python, got compiled files: {', '.join(map(str, compiled))}. "
             "List the package in the function's own functions/NAME/requirements.txt instead. See "
-            "docs/getting-started/deploy.md#add-packages"
+            "docs/getting-started/own-consumer.md#add-packages"
         )
     remove_installer_files(target)
 

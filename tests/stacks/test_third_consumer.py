@@ -1,4 +1,4 @@
-"""Adds a consumer to the app as docs/getting-started/deploy.md shows."""
+"""Adds a consumer to the app as docs/getting-started/own-consumer.md shows."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import textwrap
 from functools import partial
 from pathlib import Path
 
@@ -17,23 +16,20 @@ from shardlane_lab.cli.main import main
 from shardlane_lab.dashboard import read_dashboard
 from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment.local import wire
-from stacks import order_latency_stack
 from stacks.constructs.extension_modules import foreign_modules
 from stacks.errors import SettingsError
 from stacks.requirements_layer import SITE_PACKAGES
 from stacks.synth import synthesize
-from tests.e2e.docs.blocks import ROOT, blocks_of
+from tests.e2e.docs.blocks import ROOT
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.deployment import conflicts, lost, replaced
+from tests.stacks.own_consumer import HANDLER, block_with, with_lines
 from tests.support.binaries import write_files
 from tests.support.full_setup import require_library
 
-BLOCKS = list(blocks_of(ROOT / "docs/getting-started/deploy.md", ROOT))
-HANDLER, IMPORTS, LINES, PYDANTIC_HANDLER = (
-    each.text for each in BLOCKS if each.language == "python"
-)
-(REQUIREMENTS,) = (block.text for block in BLOCKS if block.language == "text")
-(INVOKE,) = (shlex.split(block.text)[1:] for block in BLOCKS if "invoke Billing" in block.text)
+PYDANTIC_HANDLER, REQUIREMENTS = block_with("BaseModel"), block_with("pydantic==")
+LINES = block_with("names = FunctionNames")
+INVOKE = shlex.split(block_with("invoke Billing"))[1:]
 SECOND_MODULE = """from functools import cache as cache
 
 
@@ -62,23 +58,6 @@ def lambda_handler(event, context):
         "files": [module.__file__ for module in modules],
     }
 """
-
-
-def with_lines(synthesized, sources, lines, handler=HANDLER, requirements=None):
-    """Synthesizes the app with ``lines`` instead of any consumers that you added."""
-    for folder in ("functions", "layers/dependencies"):
-        shutil.copytree(ROOT / folder, sources / folder, ignore=shutil.ignore_patterns("billing"))
-    (sources / "functions/billing").mkdir(exist_ok=True)
-    (sources / "functions/billing/handler.py").write_text(handler, "utf-8")
-    if requirements is not None:
-        (sources / "functions/billing/requirements.txt").write_text(requirements, "utf-8")
-    source = Path(order_latency_stack.__file__).read_text("utf-8")
-    (added,) = re.findall(r"(?s) +# Add your own consumers here.*?(?=\n +StreamAlarms\()", source)
-    names = {"__name__": "edited_stack"}
-    exec(source.replace(added, textwrap.indent(lines, " " * 8)) + IMPORTS, names)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(order_latency_stack, "OrderLatencyStack", names["OrderLatencyStack"])
-        return synthesized(sources=sources)
 
 
 @pytest.fixture(scope="module")
@@ -180,7 +159,8 @@ def test_the_linters_accept_the_printed_handlers_and_second_modules(tmp_path):
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     (tmp_path / "layers").symlink_to(ROOT / "layers")
     uninstalled = "import not_in_the_environment\n\nclient = not_in_the_environment.Client()\n"
-    for name, text in {"plain": HANDLER, "model": PYDANTIC_HANDLER, "other": uninstalled}.items():
+    printed = {"plain": HANDLER, "model": PYDANTIC_HANDLER, "rows": block_with("import psycopg")}
+    for name, text in (printed | {"other": uninstalled}).items():
         (tmp_path / "functions" / name).mkdir(parents=True)
         (tmp_path / "functions" / name / "handler.py").write_text(text, "utf-8")
     for name in ("billing", "shipping"):
