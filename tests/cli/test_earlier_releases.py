@@ -19,12 +19,15 @@ from shardlane_cli.main import parser
 from shardlane_cli.redrive.give_up import GiveUp
 from shardlane_cli.redrive.journal import Journal
 from shardlane_cli.redrive.on_failure import resend
+from tests.cli.redrive.discarded import JOURNAL, S3, discarded
 from tests.cli.redrive.failed_batch import BATCH, NUMBERS, Function
 from tests.shardlane.parking.lots import ALICE, BUCKET, CONSUMER, TABLE, parked, parked_key
 from tests.shardlane.parking.released_code import STORED, load_table
-from tests.support.entries import entry
+from tests.support.entries import Context, entry
 from tests.support.packed import packed
 from tests.support.releases import RELEASES, checkout
+
+__all__ = ["discarded"]
 
 pytestmark = pytest.mark.long("it runs earlier releases from the Git history")
 
@@ -128,6 +131,54 @@ def test_release_0_11_does_not_take_the_line_of_a_part_for_a_whole_record(tmp_pa
     entries = (entry(1), whole, *(entry(3, "a", b"%d" % n) for n in range(150)))
     resend(MESSAGE_ID, entries, Function(), Journal(tmp_path / "journal"), GiveUp([NUMBERS[1]]))
     assert resend_with_release_0_11(entries, tmp_path / "journal") == 151
+
+
+@pytest.fixture
+def old_given_up_file(discarded, tmp_path):
+    """The file of a resend by release 0.12, which gave up part 1 and then failed at part 3."""
+    aggregate = packed([("bob", data) for data in (b"b0", b"bad1", b"b2", b"bad3", b"b4")])
+    discarded.discard(S3, ("bob", aggregate))
+    script = f"""
+import shardlane_cli
+from base64 import b64decode
+from pathlib import Path
+from shardlane_cli.redrive.on_failure import GiveUp, Journal, resend
+assert shardlane_cli.__file__.startswith({str(checkout("b77bba7"))!r}), "this is the current code"
+def send(entry):
+    return "failed" if b"bad" in b64decode(entry["kinesis"]["data"]) else ""
+entries = [{entry(1, "bob", aggregate, sequenceNumber="1")!r}]
+resend("s3://discarded/batch", entries, send, Journal(Path({JOURNAL[1]!r})), GiveUp(["1/1"]))
+"""
+    subprocess.run([sys.executable, "-c", script], env=environment("b77bba7"), check=True)
+    assert (tmp_path / JOURNAL[1]).read_text().count("part=") == 3
+    (path,) = tmp_path.glob("given-up-*")
+    return path
+
+
+@pytest.mark.parametrize(("journal", "handled"), [(JOURNAL, ["b4"]), ((), ["b0", "b2", "b4"])])
+def test_resend_of_release_0_12_resumes_and_keeps_its_file(
+    discarded, old_given_up_file, tmp_path, journal, handled
+):
+    event = old_given_up_file.read_bytes()
+    discarded.redrive(*S3, *journal, "--give-up", "1/1", "--give-up", "1/3")
+    assert (discarded.handled, discarded.left()) == (handled, 0)
+    assert old_given_up_file.read_bytes() == event
+    (new_file,) = set(tmp_path.glob("given-up-*")) - {old_given_up_file}
+    assert new_file.name.startswith("given-up-billing-")
+
+    discarded.is_fixed = True
+    assert discarded.handler(json.loads(event), Context()) == {"batchItemFailures": []}
+    assert discarded.handled == [*handled, "bad1"]
+
+
+def test_edited_file_of_release_0_12_is_saved_again_with_its_id_and_content(
+    discarded, old_given_up_file, tmp_path
+):
+    event = old_given_up_file.read_bytes()
+    old_given_up_file.write_text("edited")
+    discarded.redrive(*S3, "--give-up", "1/1", status=1)
+    new_name = old_given_up_file.name.replace("given-up-", "given-up-billing-")
+    assert ((tmp_path / new_name).read_bytes(), old_given_up_file.read_text()) == (event, "edited")
 
 
 def test_an_unusable_journal_is_rejected_and_left_unchanged(tmp_path):

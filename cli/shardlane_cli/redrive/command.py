@@ -69,9 +69,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         type=parse_position,
         metavar="NUMBER[/SUB]",
-        help="if the function fails this record again, save it as given-up-ID.json and send the "
-        "later records of its key. An aggregate's NUMBER without SUB only sends its records "
-        "separately. Can be repeated",
+        help="if the function fails this record again, save it as given-up-FUNCTION-ID.json and "
+        "send the later records of its key. An aggregate's NUMBER without SUB only sends its "
+        "records separately. Can be repeated",
     )
     add_lot_options(parser)
     compat.add_flags(parser, "redrive")

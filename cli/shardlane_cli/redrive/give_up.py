@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from shardlane_cli.common.aws import format_account_options
+from shardlane_cli.common.mappings import strip_qualifier
 from shardlane_cli.common.terminal import wrap_text
 from shardlane_cli.common.text import format_options, format_shell_command
 from shardlane_cli.redrive.entries import Item, read_parts
@@ -47,7 +48,7 @@ class GiveUp:
         if self._named.keys().isdisjoint((item.position, f"{item.number}/{item.sub or 0}")):
             self._failed[item.position] = item.sub is None and bool(read_parts(item.entry))
             return False
-        path = _save(message_id, item)
+        path = _save(message_id, item, function)
         notice = f"Gave up {item.position} for {function} and saved it as {path}: {reason}"
         print(wrap_text(notice), flush=True)
         return True
@@ -81,15 +82,21 @@ class GiveUp:
         print(format_shell_command(["shardlane", "redrive", *words]))
 
 
-def _save(message_id: str, item: Item) -> Path:
+def _save(message_id: str, item: Item, function: str) -> Path:
     """Saves a record as a Lambda event in the current folder, and returns the file's path.
 
-    The name depends only on the message and the record, so a repeated command adds no file.
+    The name depends only on the function, the message and the record, so a repeated command adds no
+    file. That includes a record that release 0.12 saved, without the function in the name.
     """
     event = json.dumps({"Records": [item.entry]}, indent=2).encode() + b"\n"
-    path = Path(f"given-up-{hashlib.sha256(message_id.encode() + event).hexdigest()[:16]}.json")
+    file_id = hashlib.sha256(message_id.encode() + event).hexdigest()[:16]
+    # The function's name can come from the message, so replace anything that is unsafe in a path.
+    name = re.sub(r"[^A-Za-z0-9_.-]", "-", strip_qualifier(function))
+    path = Path(f"given-up-{name}-{file_id}.json")
     advice = "The record was not given up, and its message was kept"
     with translate_write_errors(path, f"record {item.position}", advice):
-        if not (path.is_file() and path.read_bytes() == event):
-            write_new_file(path, [event])
+        for existing in (path, Path(f"given-up-{file_id}.json")):
+            if existing.is_file() and existing.read_bytes() == event:
+                return existing
+        write_new_file(path, [event])
     return path

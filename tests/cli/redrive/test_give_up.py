@@ -2,12 +2,14 @@
 
 import errno
 import os
+import re
 from pathlib import Path
 
 import pytest
 from botocore.exceptions import ClientError, EndpointConnectionError, ReadTimeoutError
 
 from tests.cli.redrive.discarded import JOURNAL, S3, SQS, discarded, printed_resend, saved_payloads
+from tests.cli.redrive.failed_batch import MESSAGE
 
 __all__ = ["discarded"]
 
@@ -98,6 +100,32 @@ def test_existing_file_counts_as_saved_only_if_it_is_unchanged(discarded):
     path.write_text("edited")
     assert "File exists" in discarded.redrive(*S3, "--give-up", "1", status=2)
     assert path.read_text() == "edited"
+
+
+def saved_functions():
+    names = (path.name for path in Path().iterdir())
+    return sorted(re.fullmatch(r"given-up-(.+)-[0-9a-f]{16}\.json", name)[1] for name in names)
+
+
+def test_every_form_of_a_functions_name_gives_the_same_file(discarded):
+    discarded.discard(S3, *BATCH, ("bob", b"bad3"))
+    discarded.redrive(*S3, "--give-up", "1", status=1)
+    arn = MESSAGE["requestContext"]["functionArn"]
+    for function in ("billing", "billing:$LATEST", "123456789012:function:billing:7", arn):
+        output = discarded.redrive(*S3, "--give-up", "1", "--function", function, status=1)
+        assert "given-up-billing-" in output
+    assert saved_functions() == ["billing"]
+
+
+def test_each_function_that_fails_a_record_has_its_own_file(discarded, monkeypatch):
+    discarded.put(("bob", b"bad1"))
+    for function in ("billing", "Audit_log-2", "../a b"):
+        arn = f"arn:aws:lambda:eu-west-1:123456789012:function:{function}"
+        monkeypatch.setitem(MESSAGE["requestContext"], "functionArn", arn)
+        discarded.enqueue(1, 1, 1)
+    discarded.redrive(*SQS, "--give-up", "1")
+    assert saved_functions() == ["..-a-b", "Audit_log-2", "billing"]
+    assert saved_payloads() == [b"bad1"] * 3
 
 
 def test_dry_run_gives_nothing_up(discarded):
