@@ -29,6 +29,7 @@ from shardlane_cli.redrive.entries import number_equal_parts
 from shardlane_cli.redrive.give_up import GiveUp
 from shardlane_cli.redrive.journal import Journal
 from shardlane_cli.redrive.messages import OnFailureMessage, parse_messages, read_batch_records
+from shardlane_cli.redrive.progress import ResendProgress
 from shardlane_cli.redrive.sending import mark_unordered, resend, send_entry
 from shardlane_cli.redrive.stream_range import expects_parts, find_range_problem
 
@@ -54,6 +55,7 @@ class _Run:
 
     journal: Journal
     give_up: GiveUp
+    progress: ResendProgress
     functions: set[str] = field(default_factory=set)
     """The names of the functions that records were sent to."""
     done_parts: dict[tuple[str, str, str], set[str]] = field(default_factory=dict)
@@ -83,7 +85,9 @@ def resend_discarded_batches(args: argparse.Namespace, clients: Clients) -> int:
         if confirm(question, yes=args.yes):
             # Closing the generator makes the undeleted messages visible again, even after an error.
             with closing(stored_messages):
-                received, kept, stopped = _resend_messages(stored_messages, args, clients)
+                received, kept, stopped = _resend_messages(
+                    stored_messages, total - hidden, args, clients
+                )
             if stopped:
                 print(
                     wrap_text(
@@ -102,7 +106,10 @@ def resend_discarded_batches(args: argparse.Namespace, clients: Clients) -> int:
 
 
 def _resend_messages(
-    stored_messages: Iterator[StoredMessage], args: argparse.Namespace, clients: Clients
+    stored_messages: Iterator[StoredMessage],
+    expected_messages: int,
+    args: argparse.Namespace,
+    clients: Clients,
 ) -> tuple[int, int, bool]:
     """Resends each on-failure message and prints its outcome.
 
@@ -110,10 +117,12 @@ def _resend_messages(
     before the queue appeared empty.
     """
     received, left, stopped = 0, 0, False
-    run = _Run(Journal(args.journal), GiveUp(getattr(args, "give_up", None) or ()))
+    give_up = GiveUp(getattr(args, "give_up", None) or ())
+    run = _Run(Journal(args.journal), give_up, ResendProgress(expected_messages))
     try:
         for stored_message in stored_messages:
             received += 1
+            run.progress.start_message()
             done, report = _resend_message(stored_message, args, clients, run)
             if done:
                 stored_message.delete()
@@ -124,6 +133,8 @@ def _resend_messages(
             left += not done
     except _QueueRepeats:
         stopped = True
+    finally:
+        run.progress.erase()
     print_accepted_records_notice(run.functions, args, clients)
     run.give_up.print_next_command(args)
     return received, left, stopped
@@ -136,6 +147,12 @@ def _resend_message(
 
     Returns whether the message can be deleted, and a summary to print.
     """
+
+    def between_reads() -> None:
+        # Renew the message's visibility timeout, so that it does not expire during a long read.
+        stored_message.hold()
+        run.progress.show("; reading the stream")
+
     try:
         (message, *others) = parse_messages(stored_message.text)
         target = message.function_arn
@@ -145,9 +162,7 @@ def _resend_message(
             return False, f"it belongs to function {parse_function_name(target)}"
         entries = message.entries
         if entries is None:
-            # Renew the message's visibility timeout between stream reads, so that it does not
-            # expire during a long read.
-            records = read_batch_records(message, clients, between_reads=stored_message.hold)
+            records = read_batch_records(message, clients, between_reads)
             entries = tuple(record.to_event() for record in records)
             if reason := find_range_problem(message, entries, whole_range=args.whole_range):
                 return False, reason
@@ -156,7 +171,7 @@ def _resend_message(
 
     def send(entry: RawRecord) -> str:
         stored_message.hold()
-        return send_entry(clients, args.function or target, entry)
+        return run.progress.track(lambda: send_entry(clients, args.function or target, entry))
 
     function = args.function or parse_function_name(target)
     run.functions.add(function)
