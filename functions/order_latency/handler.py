@@ -82,7 +82,8 @@ def publish_samples(samples: list[dict[str, Any]]) -> None:
     """Writes log lines and embedded metrics to standard output, which Lambda sends to
     CloudWatch."""
     for fields in log_fields_of(samples):
-        logger.info(MESSAGE, extra={MESSAGE: fields})
+        # The summary comes first, because Logs Insights extracts only 200 fields from a line.
+        logger.info(MESSAGE, extra=summarize_line(fields) | {MESSAGE: fields})
     # The delay of a redriven or resent record measures the incident, and not the stream.
     from_stream = [sample for sample in samples if not sample["redriven"]]
     for sample in from_stream:
@@ -94,3 +95,15 @@ def publish_samples(samples: list[dict[str, Any]]) -> None:
             metrics.add_metric(name, MetricUnit.Milliseconds, end_ms - start_ms)
     if from_stream:
         metrics.flush_metrics()
+
+
+def summarize_line(fields: dict[str, Any]) -> dict[str, Any]:
+    """Returns the log field with a line's highest latency, unless the line is redriven or resent.
+
+    The field belongs outside the ``latency`` object, whose parsers expect a new field to be an
+    array.
+    """
+    if "redriven" in fields:
+        return {}
+    times = zip(fields["arrival_ms"], fields["recv_ms"], strict=True)
+    return {"max_arrival_to_receive_ms": max(recv_ms - arrival_ms for arrival_ms, recv_ms in times)}

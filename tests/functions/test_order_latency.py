@@ -110,6 +110,9 @@ class Output:
         self.metrics = [line for line in lines if "_aws" in line]
         self.logs = [line for line in lines if "_aws" not in line]
         self.samples = [sample for found in self.samples_a_line for sample in found]
+        self.maximums_ms = [
+            line.get("max_arrival_to_receive_ms", "omitted") for line in lines if "latency" in line
+        ]
 
     def values(self, name: str) -> list[float]:
         return [value for blob in self.metrics for value in blob.get(name, [])]
@@ -186,6 +189,7 @@ def test_a_redriven_record_is_logged_but_not_in_the_latency_metrics(monkeypatch)
         _, output = function(redrive_event([key_hash("bob")], skip_first="not test load"))
     marks = {sample["seq"]: sample.get("redriven") for sample in output.samples}
     assert marks == {0: None, 2: None, 3: None, 5: None, 4: True}
+    assert output.maximums_ms == [max(output.values("ArrivalToReceive")), "omitted"]
     assert len(output.values("ArrivalToReceive")) == len(output.values("SendToArrival")) == 4
 
 
@@ -193,6 +197,7 @@ def test_a_resent_record_is_logged_but_not_in_the_latency_metrics(monkeypatch):
     resent = mark_unordered(event("several-keys")["Records"][0])
     _, output = Function(monkeypatch)({"Records": [resent]})
     assert [sample.get("redriven") for sample in output.samples] == [True]
+    assert output.maximums_ms == ["omitted"]
     assert output.values("ArrivalToReceive") == output.values("SendToArrival") == []
 
 
@@ -221,6 +226,7 @@ def test_a_slow_table_adds_latency_only_to_records_with_handle_ms(policy, monkey
     received = {each["seq"]: each["recv_ms"] - NOW_MS for each in output.samples}
     assert received == {0: 0, 1: 0, 2: 1_000}
     assert sorted(output.values("ArrivalToReceive")) == [229, 429, 1_029]
+    assert output.maximums_ms == [1_029]
 
 
 DIRECT_CALL = """
@@ -278,6 +284,25 @@ def test_a_large_batch_fits_the_limits_of_log_lines_and_metrics(function: Functi
     measured = [blob for blob in output.metrics if "ArrivalToReceive" in blob]
     assert all(len(blob["ArrivalToReceive"]) <= 100 for blob in measured)
     assert all(blob["label"] == "lambda-efo" for blob in measured)
+
+
+def test_each_line_has_its_own_highest_latency_even_if_zero_or_negative(monkeypatch):
+    first, records = event("standard")["Records"][0], []
+    for number in range(1_050):
+        latency_ms = {250: 7_000, 750: 0}.get(number, -2_000)
+        changes = {
+            "sequenceNumber": str(10**55 + number),
+            "approximateArrivalTimestamp": (NOW_MS - latency_ms) / 1000,
+        }
+        records.append(first | {"kinesis": first["kinesis"] | changes})
+    _, output = Function(monkeypatch)({"Records": records})
+    assert output.maximums_ms == [7_000, 0, -2_000]
+
+
+def test_a_high_log_level_suppresses_the_samples_but_not_the_metrics(monkeypatch):
+    _, output = Function(monkeypatch, POWERTOOLS_LOG_LEVEL="WARNING")(event("standard"))
+    assert output.samples == []
+    assert len(output.values("ArrivalToReceive")) == 3
 
 
 def test_keys_are_in_the_log_if_switched_on(monkeypatch: pytest.MonkeyPatch) -> None:

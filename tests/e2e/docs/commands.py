@@ -19,10 +19,13 @@ from tests.support.full_setup import AWS_CLI, CLIENTS, require_library, require_
 
 SHELL_TOOLS = {".", "cat", "cd", "cp", "export", "git", "jq", "mkdir", "sed", "source"}
 CDK_COMMANDS = {"bootstrap", "deploy", "destroy", "diff", "synth"}
+JQ_PROGRAM = re.compile(r"\bjq [-\w ]*'[^']*'")
+"""Matches jq with its quoted program, which can span several lines."""
 
 
 def commands(text):
     """The words of each command, without variable assignments and redirections."""
+    text = JQ_PROGRAM.sub(lambda match: match[0].replace("\n", " "), text)
     for line in text.replace("\\\n", " ").splitlines():
         words = []
         for word in [*shlex.split(line, comments=True), ";"]:
