@@ -32,6 +32,7 @@ from shardlane_lab.experiment.deployed import (
     outputs_of,
 )
 from shardlane_lab.experiment.file import FAN_OUT_KINDS, Consumer, Experiment
+from shardlane_lab.experiment.log_level import find_log_level_problems
 from shardlane_lab.experiment.progress import Progress
 from shardlane_lab.experiment.record import ConsumerRecord, Kind, Sample, start_on_aws_ms
 from shardlane_lab.experiment.run import InProcesses
@@ -112,6 +113,8 @@ def _misfits(
     workers = function.get("Environment", {}).get("Variables", {}).get("WORKERS", "1")
     if "workers" in consumer.model_fields_set and workers != str(consumer.workers):
         yield f"{kind}: workers is {consumer.workers}, but the deployed value is {workers}"
+    for problem in find_log_level_problems(function):
+        yield f"{kind}: {problem}"
     known = RECOMMENDED.as_properties()
     config = mapping_config(
         {"StartingPosition": "LATEST"} | {each: mapping[each] for each in known if each in mapping}

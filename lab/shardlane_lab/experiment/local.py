@@ -15,6 +15,7 @@ from shardlane_lab.aws.stack import LocalStack, StackOptions
 from shardlane_lab.aws.template import ConsumerSpec, MappingSpec, Template
 from shardlane_lab.errors import ExperimentError
 from shardlane_lab.experiment.file import MAPPING_KINDS, Experiment
+from shardlane_lab.experiment.log_level import with_samples_logged
 from shardlane_lab.experiment.process import local_environment
 from shardlane_lab.experiment.progress import Progress
 from shardlane_lab.experiment.record import ConsumerRecord, Kind, Sample
@@ -45,10 +46,11 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
             deployed = _deployed(consumer.kind, template)
             number = label.removeprefix(consumer.kind).removeprefix("-")
             mapping = deployed if number in ("", "1") else _copy(deployed, number)
-            function = replace(template.function(deployed.function), name=mapping.function)
+            function = template.function(deployed.function)
+            variables = with_samples_logged(function.environment)
             if "workers" in consumer.model_fields_set:
-                workers = {"WORKERS": str(consumer.workers)}
-                function = replace(function, environment={**function.environment, **workers})
+                variables["WORKERS"] = str(consumer.workers)
+            function = replace(function, name=mapping.function, environment=variables)
             functions[function.name] = function
             mappings.append(replace(mapping, config=experiment.mapping.over(mapping.config)))
             record = replace(

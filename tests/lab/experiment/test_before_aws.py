@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -111,6 +111,28 @@ def test_disabled_mapping_and_missing_load_function_are_reported_together() -> N
     off = Account(get_event_source_mapping={"State": "Disabled"})
     with pytest.raises(LabError, match=r"is Disabled, not Enabled(.|\n)*no load function"):
         check_fits(changed(), off, DEPLOYED, in_region=True)
+
+
+@pytest.mark.parametrize(
+    ("variables", "application_level", "problem"),
+    [
+        ({"POWERTOOLS_LOG_LEVEL": "DEBUG"}, None, None),
+        ({"POWERTOOLS_LOG_LEVEL": "info", "LOG_LEVEL": "ERROR"}, None, None),
+        ({"POWERTOOLS_LOG_LEVEL": "WARNING"}, None, "log_level .* is WARNING"),
+        ({"POWERTOOLS_LOG_LEVEL": "critical"}, None, "log_level .* is CRITICAL"),
+        ({"LOG_LEVEL": "ERROR"}, None, "log_level .* is ERROR"),
+        ({"POWERTOOLS_LOG_LEVEL": "INFO"}, "WARN", "ApplicationLogLevel .* is WARN"),
+        ({"POWERTOOLS_LOG_LEVEL": "WARNING"}, "INFO", None),
+    ],
+)
+def test_log_level_that_hides_the_samples_is_rejected(variables, application_level, problem):
+    function = {"Environment": {"Variables": variables}, "LoggingConfig": {"LogFormat": "Text"}}
+    if application_level:
+        function["LoggingConfig"] = {"LogFormat": "JSON", "ApplicationLogLevel": application_level}
+    account = Account(get_function_configuration=function)
+    check_fits(changed(consumers=[{"kind": "boto3-efo"}]), account, DEPLOYED, in_region=False)
+    with pytest.raises(LabError, match=f"lambda-efo: {problem}") if problem else nullcontext():
+        check_fits(changed(), account, DEPLOYED, in_region=False)
 
 
 def test_cost_estimate_rounds_up_consumer_hours_and_notes_unpriced_items() -> None:
