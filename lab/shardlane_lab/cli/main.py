@@ -18,6 +18,7 @@ from typing import Any
 from shardlane.errors import ShardlaneError
 from shardlane_cli.common.terminal import Parser, run_command
 from shardlane_lab.cli import dashboard, experiments, invoke, poison, predictions, services, verify
+from shardlane_lab.cli.ignored_options import report_ignored_options
 from shardlane_lab.errors import EXTRAS, LabError
 
 
@@ -71,6 +72,7 @@ def _missing_extra(command: str, module: str) -> LabError:
 def _execute(given: argparse.Namespace) -> int:
     if platform.system() == "Windows" and _starts_services(given):
         raise LabError(f"`shardlane-lab {given.command}` requires Linux, macOS or WSL")
+    report_ignored_options(given)
     # Simulations run functions in this process, which shardlane must not take for Lambda's.
     os.environ.pop("AWS_LAMBDA_RUNTIME_API", None)
     # A child process imports the CDK, so its import error would not reach the handler below.

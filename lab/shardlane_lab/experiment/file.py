@@ -119,7 +119,7 @@ class Consumer(_Table):
     interval_ms: float = Field(default=200, ge=0, le=60_000)
     """Pause after each poll (`boto3-get-records`) or polling period (`shardlane-polling`)"""
     workers: int = Field(default=1, ge=1, le=64)
-    """Concurrent handlers. Lambda kinds default to the app's setting; boto3 kinds allow only 1"""
+    """Concurrent handlers, 1 for boto3. Lambda kinds have [other defaults](#omitted-values)"""
 
     @model_validator(mode="after")
     def _check(self) -> Consumer:
@@ -131,7 +131,7 @@ class Consumer(_Table):
 
 
 class Mapping(_Table):
-    """Event source mapping settings. Omitted fields keep the values of the CDK app."""
+    """Event source mapping settings. [Omitted values](#omitted-values) depend on the target."""
 
     batch_size: int | None = Field(default=None, ge=1, le=10_000)
     """Maximum number of records per batch"""

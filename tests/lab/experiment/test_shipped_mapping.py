@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import tomllib
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -71,3 +73,12 @@ def test_workers_that_are_set_reach_the_function(template: Template) -> None:
     wired, _ = wire(experiment("parallelization-factor"), template)
     workers = {wired.function(each.function).environment["WORKERS"] for each in wired.mappings}
     assert workers == {"1"}
+
+
+def test_the_manual_lists_the_values_that_a_simulation_assumes() -> None:
+    page = (Path(__file__).parents[3] / "docs/lab/experiments.md").read_text(encoding="utf-8")
+    (row,) = re.findall(r"Built-in values: .*", page)
+    values = tomllib.loads("\n".join(re.findall(r"`(.+?)`", row)))
+    assert values.pop("workers") == WORKERS
+    assert set(values) == set(Mapping.model_fields)
+    assert Mapping(**values).over(RECOMMENDED) == RECOMMENDED

@@ -1,0 +1,46 @@
+"""Reports ``-c``, ``--app`` and ``--assembly`` where a command accepts them without using them."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from shardlane_cli.common.text import printable, quote_for_shell
+from shardlane_lab.errors import LabError
+
+_APP_OPTIONS = {"context": "-c", "app": "--app", "assembly": "--assembly"}
+
+
+def report_ignored_options(given: argparse.Namespace) -> None:
+    """Print a warning if the command ignores an option that selects or configures the app.
+
+    Raise ``LabError`` instead if ignoring the option would send load to the wrong stage.
+    """
+    if given.command == "run" and given.target == "aws":
+        _check_stage(given)
+        _warn_of_unused_app(given, f"--target aws measures the stage {given.stage} as deployed")
+    elif given.command == "run" and given.target == "simulated":
+        _warn_of_unused_app(given, "--target simulated reads only the experiment, and no CDK app")
+    elif given.command == "invoke" and given.print_event and given.key is None:
+        _warn_of_unused_app(given, "--print-event reads the app only with --key")
+    elif given.command in ("run", "demo") and "shard_count" in dict(given.context or ()):
+        _warn("-c shard_count", "the experiment sets the number of shards")
+
+
+def _check_stage(given: argparse.Namespace) -> None:
+    stage = dict(given.context or ()).get("stage", given.stage)
+    if stage != given.stage:
+        quoted = quote_for_shell(stage)
+        raise LabError(
+            f"-c stage={quoted} differs from --stage, which selects the deployed stack and is "
+            f"{quote_for_shell(given.stage)}; pass --stage {quoted if stage else 'STAGE'} instead"
+        )
+
+
+def _warn_of_unused_app(given: argparse.Namespace, reason: str) -> None:
+    if options := [option for name, option in _APP_OPTIONS.items() if getattr(given, name)]:
+        _warn(" and ".join(options), reason)
+
+
+def _warn(options: str, reason: str) -> None:
+    print(printable(f"warning: ignoring {options}, because {reason}"), file=sys.stderr, flush=True)
