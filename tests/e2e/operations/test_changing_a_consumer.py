@@ -207,6 +207,7 @@ def test_overtaken_records_are_skipped_and_replayed_after_an_early_revert(operat
     lines = Path("overtaken.jsonl").read_text().splitlines()
     assert {json.loads(json.loads(each)["data"])["id"] for each in lines} > set(operator.failing)
     assert operator.parked() == set()
+    operator.deploy("paused = True", CONSUMER, release="restored")
     operator.deploy(CONSUMER, release="restored")
     replay(operator, "restored")
 
