@@ -133,9 +133,9 @@ def test_an_equal_payload_of_another_key_does_not_make_a_batch_a_retry():
 @pytest.mark.parametrize("size_bytes", [200_000, 400_000])
 def test_large_parts_are_ordered_and_recognized(store, size_bytes):
     consumer = Consumer(store)
-    batches = in_batches(parts(range(6), encode=lambda data: data.ljust(size_bytes)), 2)
+    batches = in_batches(parts(range(10), encode=lambda data: data.ljust(size_bytes)), 2)
     consumer.deliver(*batches, batches[-1])
-    assert consumer.redrive() == [*range(6)]
+    assert consumer.redrive() == [*range(10)]
 
 
 def decompress(entries):
