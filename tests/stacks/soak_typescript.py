@@ -10,6 +10,7 @@ import pytest
 from shardlane_lab.aws.template import read_assembly
 from tests.e2e.docs.blocks import ROOT, blocks_of, works
 from tests.e2e.docs.commands import check
+from tests.e2e.operations.conversion_page import settings
 
 EXAMPLE = ROOT / "examples/typescript"
 BLOCKS = list(blocks_of(EXAMPLE / "README.md", ROOT))
@@ -100,6 +101,25 @@ def test_an_existing_mapping_keeps_its_stack_and_logical_id(project):
     assert (mapping.function, mapping.stream, schedule.function) == ("billing", "orders", "billing")
     table = template.function("billing").environment["PARKING_TABLE"]
     assert table in {each.name for each in template.others}
+
+
+def test_a_kept_mapping_is_paused_and_resumed_by_a_change_to_its_resource(project):
+    """CloudFormation does not accept an update that changes only a condition."""
+    (replacement,) = (each.text for each in BLOCKS if each.language == "typescript")
+    app = project / "app.ts"
+    source = app.read_text("utf-8").partition("// The consumer.")[0] + replacement
+    pause, limits, resume = settings("TypeScript")
+    for setting, is_enabled in ((pause, False), (resume, True)):
+        app.write_text(source.replace("Paused: 'false'", f"{setting}, {limits}"), "utf-8")
+        run(project, "npm run check", SYNTHESIZE, "shardlane lint --strict out/assembly")
+
+        template = read_assembly(project / "out/assembly")
+        (mapping,) = template.mappings
+        assert (mapping.enabled, bool(template.schedules)) == (is_enabled, is_enabled)
+        config = mapping.config
+        assert (config.maximum_retry_attempts, config.maximum_record_age_s) == (10_000, -1)
+        text = (project / "out/assembly/billing.template.json").read_text("utf-8")
+        assert json.loads(text)["Resources"][MAPPING_ID]["Properties"]["Enabled"] is is_enabled
 
 
 @pytest.mark.parametrize("block", [each for each in BLOCKS if each.tag == "aws"])

@@ -158,12 +158,16 @@ class Operator:
 
     def deploy(self, *statements, code=SHARDLANE, release="first", stack_name="shop"):
         """Synthesizes the app with these further statements, and applies its template."""
-        folder = self.build(code, release)
+        assembly = self.synthesize(self.build(code, release), *statements, stack_name=stack_name)
+        self.traffic()
+        self.run(self.stack.deploy(assembly))
+
+    def synthesize(self, folder, *statements, stack_name="shop"):
+        """Returns the folder of the app's assembly, with the function that ``build`` created."""
         names = cdk_names() | {"stack_name": stack_name, "stream_arn": STREAM_ARN}
         names |= {"outdir": str(folder / "out"), "code": str(folder / "code")}
         exec(self._filled("\n".join((APP, *statements, "app.synth()"))), names)
-        self.traffic()
-        self.run(self.stack.deploy(folder / "out"))
+        return folder / "out"
 
     def start_incident(self, *statements, **options):
         """Leaves one discarded record in the queue, two parked keys, and traffic running."""
@@ -197,9 +201,10 @@ class Operator:
     def _filled(self, text):
         return re.sub(r"\b[A-Z_]+\b", lambda word: self.values.get(word[0], word[0]), text)
 
-    def follow(self, heading, block=0):
+    def follow(self, heading, block=0, page=PAGE):
         """Runs a shell block of the page, and returns the output of each command."""
-        return [self.command(*words) for words in commands(blocks(heading, "sh")[block])]
+        shell = blocks(heading, "sh", page)[block]
+        return [self.command(*words) for words in commands(shell)]
 
     def command(self, program, *arguments):
         self.traffic()

@@ -15,6 +15,7 @@ from moto.moto_api._internal.models import moto_api_backend
 from moto.server import ThreadedMotoServer
 
 from tests.e2e.operations.changed_consumer import GUIDE, RUNBOOKS, blocks, section
+from tests.e2e.operations.conversion_page import DEPLOYING, FAILURE, disable, settings, state
 from tests.e2e.operations.terraform_operator import (
     TerraformOperator,
     cloudwatch_in_cbor,
@@ -27,6 +28,8 @@ LIMITS, LEAVE, REPLAY = "Set the highest limits", "Leave with Terraform", "Repla
 NEW_NAME, DELETE = "Change the Terraform module's name", "Delete the old table and queue"
 NOTHING_PARKED = "No keys are parked for billing.\n"
 ALARMS = 14
+(MOVED,) = blocks("Keep an existing mapping", "hcl", GUIDE)
+PAUSE, RESUME = (f'module "billing" {{\n  {each}\n}}\n' for each in settings("Terraform"))
 PARKED = {"pk": {"S": "lot#shipping#0a"}, "sk": {"S": "1"}}
 """A record of another consumer that shares the table."""
 
@@ -331,21 +334,55 @@ def test_a_module_can_be_renamed_switched_to_another_stream_and_removed(operator
     assert set(operator.client("kinesis").list_streams()["StreamNames"]) == {"new", "orders"}
 
 
-def test_the_module_keeps_an_existing_mapping(configured):
-    operator = configured
+def convert_while_paused(operator):
+    """Applies a plain mapping, and follows the first two steps of deploying.md under ``stop``.
+
+    Returns the old resources and the old function's variables, as text.
+    """
     module = operator.remove('module "billing"')
     resources, function = blocks(LEAVE, "hcl")
     plain = operator.add(resources.replace("TRIM_HORIZON", "LATEST").replace("-on-failure", ""))
-    variables = operator.change(function)
+    old_variables = operator.change(function)
     operator.remove("moved")
     operator.apply()
     operator.record_names()
 
+    old_definition = plain.read_text()
     plain.unlink()
-    variables.unlink()
-    operator.add(module + blocks("Keep an existing mapping", "hcl", GUIDE)[0])
+    old_variables.unlink()
+    disable(operator)
+    operator.add(module + MOVED)
+    operator.change(*blocks(LIMITS, "hcl"))
+    operator.change(PAUSE)
     operator.command("terraform", "init")
     operator.apply()
+    assert state(operator) == "Disabled"
+    return old_definition, function
 
+
+def test_the_module_keeps_an_existing_mapping(configured):
+    operator = configured
+    convert_while_paused(operator)
+
+    operator.change(RESUME)
+    operator.apply()
+
+    assert state(operator) == "Enabled"
+    assert variables(operator)["FAILURE_POLICY"] == "stop"
+    assert mapping(operator)["MaximumRetryAttempts"] == 10_000
     assert_consumes(operator, "orders-billing-on-failure")
     assert len(alarms(operator)) == ALARMS
+
+
+def test_a_postponed_conversion_keeps_the_mapping(configured):
+    operator = configured
+    resources, function = convert_while_paused(operator)
+
+    operator.remove('module "billing"')
+    operator.remove("moved")
+    operator.add(resources + MOVED.replace("from =", "to =").replace("to   =", "from ="))
+    operator.change(function)
+    operator.follow("Remove a consumer", page=GUIDE)
+    operator.follow(FAILURE, page=DEPLOYING)
+
+    assert_consumes(operator, "orders-billing")

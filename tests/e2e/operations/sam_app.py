@@ -4,6 +4,7 @@ The SAM CLI is not used. This module expands the function as SAM would, and omit
 """
 
 import json
+import re
 import shutil
 
 from shardlane_cli.lint.template import parse_document
@@ -53,10 +54,31 @@ class SamApp:
         del resources["Billing"]["Properties"]["Environment"]["Variables"]["PARKING_TABLE"]
         del self._template["Outputs"]["OnFailureQueueUrl"]
 
-    def deploy(self, code=SHARDLANE, release="first"):
-        """Returns the function's policy, and the retry and age limits of each mapping."""
-        operator = self._operator
-        folder = operator.build(code, release)
+    def merge_consumer(self, mapping_id, kept, policy):
+        """Replaces the nested stack with its contents, as "Keep an existing mapping" describes.
+
+        ``kept`` has the existing mapping's source and starting position.
+        """
+        text = re.sub(r'(?<=["{])Mapping(?=["}])', mapping_id, json.dumps(load(TEMPLATE)))
+        consumer, resources = json.loads(text), self._template["Resources"]
+        del resources["Consumer"], resources["ParkingTable"], resources["StreamConsumer"]
+        for name in ("Parameters", "Conditions", "Resources", "Outputs"):
+            self._template[name] |= consumer[name]
+        variables = resources["Billing"]["Properties"]["Environment"]["Variables"]
+        variables |= {"PARKING_TABLE": {"Ref": "LotTable"}, "FAILURE_POLICY": policy}
+        del resources[mapping_id]["Properties"]["StartingPositionTimestamp"]
+        resources[mapping_id]["Properties"] |= kept
+        self.override("FunctionName=billing", "FunctionRoleName=billing", "Consumer=billing")
+        self.override(f"StreamArn={STREAM_ARN}")
+
+    def override(self, *parameters):
+        """Takes the values of ``--parameter-overrides``, which later deployments keep."""
+        for parameter in parameters:
+            name, _, value = parameter.partition("=")
+            self._template["Parameters"][name]["Default"] = value
+
+    def package(self, folder):
+        """Adds the templates to a folder from ``Operator.build``, and returns that folder."""
         shutil.copy(ROOT / TEMPLATE, folder)
         for name, value in {
             "manifest.json": {"artifacts": {"shop": STACK}},
@@ -64,6 +86,12 @@ class SamApp:
             "shop.template.json": self._template,
         }.items():
             (folder / name).write_text(json.dumps(value))
+        return folder
+
+    def deploy(self, code=SHARDLANE, release="first"):
+        """Returns the function's policy, and the retry and age limits of each mapping."""
+        operator = self._operator
+        folder = self.package(operator.build(code, release))
         operator.traffic()
         operator.run(operator.stack.deploy(folder))
         deployed = read_assembly(folder)

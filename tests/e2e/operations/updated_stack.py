@@ -36,27 +36,14 @@ class UpdatedStack(LocalStack):
         """The UUID of each mapping that the deployed template created, by logical ID."""
         self._schedules = ()
         self._created = set()
+        self._last_put = {}
 
     async def deploy(self, folder):
         assembly, template = CloudAssembly(folder), read_assembly(folder)
         removed = self._check_update(assembly)
-        new = [each for each in template.others if (each.type, each.name) not in self._created]
-        await asyncio.to_thread(create_resources, new, self.aws_client)
-        self._created |= {(each.type, each.name) for each in new}
-
-        kinesis = InProcessKinesis(self.model, system_wall_ms)
-        for consumer in template.consumers:
-            if consumer.name not in self.arns:
-                name, stream_arn = consumer.name, self.arns[consumer.stream]
-                self.arns[name] = await register_consumer(kinesis, stream_arn, name)
-
+        await self._create_resources(template)
         await self._stop_mappings()
-        for config in template.functions:
-            if config.name in self.functions:
-                await self.functions[config.name].stop()
-            places = dict(self._places)  # The feed creates one log stream for each name.
-            self._add_function(config)
-            self._places |= places
+        await self._replace_functions(template)
         kept = {spec.logical_id for spec in template.mappings} - removed
         for logical_id in self.uuids.keys() - kept:
             self._lambda.mappings.pop(self.uuids.pop(logical_id), None)
@@ -70,6 +57,21 @@ class UpdatedStack(LocalStack):
         await self.run_schedules()  # The old rules can still invoke the updated function.
         self.assembly, self._schedules = assembly, template.schedules
         await self.run_schedules()
+
+    async def deploy_functions(self, folder):
+        """Applies the first part of a deployment. The mappings keep their settings and state."""
+        template = read_assembly(folder)
+        await self._create_resources(template)
+        await self._stop_mappings()
+        await self._replace_functions(template)
+        for mapped in list(self._lambda.mappings.values()):
+            await self.run_mapping(mapped.spec)
+
+    async def is_drained(self, stream):
+        """Returns whether each running mapping has settled the last record from ``put``."""
+        last = self._last_put[stream]
+        positions = (self._checkpoints[x].shards.get(last["ShardId"], {}) for x in self._mappings)
+        return all(each.get("SequenceNumber") == last["SequenceNumber"] for each in positions)
 
     async def destroy(self):
         _require_retained(self.assembly.resources)
@@ -87,7 +89,27 @@ class UpdatedStack(LocalStack):
 
     async def put(self, stream, key, data, age_s):
         kinesis = InProcessKinesis(self.model, lambda: system_wall_ms() - age_s * 1000)
-        await kinesis.call("PutRecord", {"StreamName": stream, "PartitionKey": key, "Data": data})
+        request = {"StreamName": stream, "PartitionKey": key, "Data": data}
+        self._last_put[stream] = await kinesis.call("PutRecord", request)
+
+    async def _create_resources(self, template):
+        new = [each for each in template.others if (each.type, each.name) not in self._created]
+        await asyncio.to_thread(create_resources, new, self.aws_client)
+        self._created |= {(each.type, each.name) for each in new}
+
+        kinesis = InProcessKinesis(self.model, system_wall_ms)
+        for consumer in template.consumers:
+            if consumer.name not in self.arns:
+                name, stream_arn = consumer.name, self.arns[consumer.stream]
+                self.arns[name] = await register_consumer(kinesis, stream_arn, name)
+
+    async def _replace_functions(self, template):
+        for config in template.functions:
+            if config.name in self.functions:
+                await self.functions[config.name].stop()
+            places = dict(self._places)  # The feed creates one log stream for each name.
+            self._add_function(config)
+            self._places |= places
 
     def _check_update(self, assembly):
         """Returns the logical IDs of the resources that the update replaces or deletes."""
@@ -112,6 +134,8 @@ class UpdatedStack(LocalStack):
         cloudwatch = self.aws_client("cloudwatch")
         names = ("AlarmName", "Namespace", "MetricName", "EvaluationPeriods", "ComparisonOperator")
         for alarm in assembly.of_type("AWS::CloudWatch::Alarm"):
+            if not isinstance(alarm.properties.get("AlarmName"), str):
+                continue  # The name depends on the parameters of a template.
             match alarm.properties.get("Dimensions"):
                 case [{"Name": "EventSourceMappingUUID", "Value": {"Ref": mapping}} as dimension]:
                     cloudwatch.put_metric_alarm(
