@@ -27,8 +27,8 @@ server_round_robin = 1
 """Clients outnumber the server connections, and each transaction gets another one."""
 
 
-def wait_until(condition):
-    end_s = time.monotonic() + 120
+def wait_until(condition, timeout_s=120):
+    end_s = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < end_s, "the database did not reach the expected state"
         time.sleep(0.01)
@@ -36,6 +36,14 @@ def wait_until(condition):
 
 def postgresql():
     return _server(PRODUCTS["postgresql"])
+
+
+def postgresql_with_passwords():
+    """Every role except ``postgres`` needs its password."""
+    rules = f"host all postgres {HOST}/32 trust\nhost all all {HOST}/32 scram-sha-256\n"
+    return _server(
+        PRODUCTS["postgresql"], lambda folder, _: (folder / "data/pg_hba.conf").write_text(rules)
+    )
 
 
 def mariadb():
