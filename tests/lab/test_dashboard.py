@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -281,6 +282,21 @@ def test_the_preview_derives_send_to_arrival_from_the_samples(assembly, parked_k
     sampled = max(each.send_to_arrival_ms for each in run.samples if not each.redriven)
     assert highest["lambda-efo p99"] == pytest.approx(sampled, abs=0.1)
     assert highest["lambda-standard p50"] < sampled
+
+
+def test_the_preview_ignores_a_function_that_cannot_run_locally(assembly, parked_key_run, tmp_path):
+    path = shutil.copytree(assembly, tmp_path / "app") / "shardlane-dev.template.json"
+    template = json.loads(path.read_bytes())
+    resources = template["Resources"]
+    function = next(each for each in resources.values() if each["Type"] == "AWS::Lambda::Function")
+    variables = {"HOST": {"Fn::GetAtt": ["Database", "Endpoint.Address"]}}
+    changed = {"FunctionName": "added", "Environment": {"Variables": variables}}
+    resources["Added"] = function | {"Properties": function["Properties"] | changed}
+    resources["Database"] = {"Type": "AWS::RDS::DBInstance"}
+    path.write_text(json.dumps(template), "utf-8")
+
+    folder, _ = parked_key_run
+    assert run_metrics(path.parent, folder, ()).rows == run_metrics(assembly, folder, ()).rows
 
 
 def test_the_preview_of_an_aws_run_with_a_fast_clock_keeps_every_minute(assembly, tmp_path):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from shardlane_lab.aws.cloudwatch import embedded_data
-from shardlane_lab.aws.template import Template, read_assembly
+from shardlane_lab.aws.template import Template, read_supported
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.record import Run, read_run
 from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, per_minute, percentile
@@ -87,7 +87,7 @@ def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
 def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recorded:
     """Reads the metrics of a saved run, with the dimensions that the dashboard uses."""
     run = read_run(folder)
-    renamed = _dashboard_dimensions(run, read_assembly(assembly))
+    renamed = _dashboard_dimensions(run, read_supported(assembly))
     rows = [
         replace(row, dimensions=renamed.get(row.dimensions, row.dimensions))
         for row in run.statistics
