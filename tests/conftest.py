@@ -19,7 +19,7 @@ if find_spec("shardlane_lab") is None:
     pytest.exit("Install this repository's packages first: pip install -r requirements.txt")
 
 from stacks import config_file
-from tests.stacks.cloud_assembly import synthesized_once
+from tests.stacks.cloud_assembly import CloudAssembly, synthesized_once
 from tools.shipped_app import SHIPPED_CDK_JSON, copy_shipped_app
 
 pytest_plugins = [
@@ -105,7 +105,8 @@ def assembly(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The synthesized app. Its dependencies layer is empty, because building it needs the network.
     The functions import Powertools from the test environment instead.
     """
-    return synthesized_once(tmp_path_factory)
+    app = CloudAssembly(synthesized_once(tmp_path_factory))
+    return app.copy_for_the_lab(tmp_path_factory.mktemp("assembly"))
 
 
 @pytest.fixture(scope="session")

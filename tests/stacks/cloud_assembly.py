@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,7 +23,13 @@ from shardlane_lab.dashboard import Recorded
 from shardlane_lab.metric import Datum, per_minute
 from stacks.synth import file_context, synthesize
 
-STORAGE_TYPES = ("AWS::DynamoDB::", "AWS::S3::", "AWS::SQS::")
+STORAGE_TYPES = (
+    "AWS::DynamoDB::",
+    "AWS::RDS::",
+    "AWS::S3::",
+    "AWS::SecretsManager::",
+    "AWS::SQS::",
+)
 SHIPPED_STORAGE = ("Lot", "OnFailure", "OnFailureBatches", "Worker", "WorkerLot")
 """The app's top-level constructs that contain a table, a bucket or a queue."""
 
@@ -118,7 +125,7 @@ class CloudAssembly:
 
     @cached_property
     def shipped(self) -> CloudAssembly:
-        """The app without the consumers, tables, buckets and queues that you added.
+        """The app without the consumers and storage that you added, and what only they need.
 
         Tests that count or list resources use it. Rules for every consumer use the whole app.
         """
@@ -148,6 +155,23 @@ class CloudAssembly:
         """The logical IDs of the resources that ``shipped`` omits."""
         shipped = self.shipped.resources
         return {resource.logical_id for resource in self.resources if resource not in shipped}
+
+    def copy_for_the_lab(self, folder: Path) -> Path:
+        """Copy the assembly with a placeholder in each variable that refers to a database.
+
+        The lab cannot resolve a database's endpoint, and the tests do not pass ``--env``.
+        """
+        shutil.copytree(self.folder, folder, dirs_exist_ok=True)
+        copied = CloudAssembly(folder)
+        databases = {each.logical_id for each in self.resources if "::RDS::" in each.type}
+        for function in copied.of_type("AWS::Lambda::Function"):
+            variables = function.properties.get("Environment", {}).get("Variables", {})
+            for name, value in variables.items():
+                if databases & _references(value):
+                    variables[name] = "placeholder"
+        for stack, template in copied.templates.items():
+            (folder / f"{stack}.template.json").write_text(json.dumps(template), "utf-8")
+        return folder
 
     def stack(self, name: str) -> CloudAssembly:
         """One stack of the assembly. Logical IDs are unique only within a stack."""

@@ -21,7 +21,7 @@ from shardlane.parking.redrive import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from shardlane.telemetry import BatchMetrics
 from shardlane_lab.aws.cloudwatch import embedded_data
-from shardlane_lab.aws.template import read_assembly
+from shardlane_lab.aws.template import read_supported
 from shardlane_lab.aws.trial import (
     FUNCTION,
     MAPPING_UUID,
@@ -74,7 +74,7 @@ class Fault:
         self, folder: Path, kind: Kind, *, policy: FailurePolicy | None = None, **options: Any
     ) -> None:
         """Starts the trial. The default ``policy`` parks a record at its first failure."""
-        template = read_assembly(folder)
+        template = read_supported(folder)
         (spec,) = template.mappings_of(FUNCTIONS[kind])
         self.alarms = _alarms(folder)
         self.kind = kind

@@ -39,6 +39,7 @@ PUBLISHED = {
     **dict.fromkeys(("DroppedRecords", "ParkedKeys", "OldestParkedKeyAge"), PROCESSOR),
     "RestingKeys": PROCESSOR,
 }
+ONLY_OF_ADDED_CONSUMERS = {"ArrivalToHandlerLatency": PROCESSOR}
 ONLY_IN_ALARMS = {"FailedInvocations": {"RuleName"}} | {
     f"{kind}ThrottleEvents": {"TableName"} for kind in ("Read", "Write")
 }
@@ -190,7 +191,7 @@ def test_stage_without_an_email_address_has_no_topic_or_alarm_actions(dev: Cloud
 
 
 @pytest.mark.parametrize("stage", ["dev", "prod"])
-def test_the_stages_of_cdk_json_synthesize_without_warnings(stage, request):
+def test_the_shipped_stages_synthesize_without_warnings(stage, request):
     annotations = request.getfixturevalue(stage).annotations
     assert "aws:cdk:warning" not in annotations
     assert "notify nobody until you set alarm_email" in annotations
@@ -224,8 +225,8 @@ def test_every_line_of_the_dashboard_has_the_dimensions_it_is_published_under(
     widgets = _widgets(distinct)
     lines = [line for widget in widgets for line in _lines(widget)]
     for _, metric, dimensions, _ in lines:
-        assert set(dimensions) == PUBLISHED[metric], metric
-    assert {metric for _, metric, _, _ in lines} == set(PUBLISHED)
+        assert set(dimensions) == (PUBLISHED | ONLY_OF_ADDED_CONSUMERS)[metric], metric
+    assert {metric for _, metric, _, _ in lines} >= set(PUBLISHED)
     for widget in widgets:
         assert widget["type"] != "metric" or widget["properties"]["region"] == "here"
 

@@ -21,7 +21,7 @@ from shardlane.parking.redrive import redrive_event
 from shardlane_lab.aws.sandbox import LOCAL_REGION, system_wall_ms
 from shardlane_lab.aws.services import local_client
 from shardlane_lab.aws.stack import LocalStack
-from shardlane_lab.aws.template import Template, read_assembly
+from shardlane_lab.aws.template import Template, read_supported
 from shardlane_lab.dashboard import (
     Alarm,
     Dashboard,
@@ -244,7 +244,7 @@ def dashboard(folder: Path) -> Dashboard:
     alarms = (x for x in found.alarms if x.name in names and x.metric.namespace != "AWS/Events")
     added = {
         value
-        for mapping in read_assembly(folder).mappings
+        for mapping in read_supported(folder).mappings
         if mapping.function not in FUNCTIONS
         for value in (mapping.function, mapping.uuid)
     }
@@ -286,7 +286,7 @@ def evidence(folder: Path, dashboard: Dashboard, alarms: dict[str, Alarm]) -> Ev
     wanted = [*dashboard.metrics, *(each.metric for each in alarms.values())]
 
     async def main() -> None:
-        template = given_up_at_once(without_added_consumers(read_assembly(folder)))
+        template = given_up_at_once(without_added_consumers(read_supported(folder)))
         async with LocalStack(template, observer=evidence.data.append) as stack:
             await Drive(stack, evidence).run()
             await stack.publish()

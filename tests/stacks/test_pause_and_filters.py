@@ -19,7 +19,7 @@ from aws_cdk import (
 from aws_cdk.aws_lambda_event_sources import KinesisEventSource
 
 from shardlane_lab.aws.assembly import synthesis_warnings
-from shardlane_lab.aws.template import read_assembly
+from shardlane_lab.aws.template import read_supported
 from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
 from stacks.constructs import AlarmProps, ConsumerDashboard, KeyedConsumer, MappingProps
@@ -182,7 +182,7 @@ def test_a_stage_pauses_and_filters_one_consumer_in_place(synthesized, layout):
     assert dead["AlarmName"].removesuffix("dead") + "paused" == paused["AlarmName"]
     assert dead["WarmUpConfiguration"] == {"WarmUpPeriodDurationInMinutes": 15}
     assert paused["EvaluationPeriods"] == 12 * 60
-    template = read_assembly(after.folder)
+    template = read_supported(after.folder)
     names = {each.environment.get("LABEL"): each.name for each in template.functions}
     shipped = [names["lambda-standard"], names["lambda-efo"]]
     (standard,), (efo,) = ([x for x in template.mappings if x.function == name] for name in shipped)

@@ -11,7 +11,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.e2e.docs.blocks import ROOT, blocks_of
+from tests.e2e.docs.blocks import ROOT
+from tests.stacks.own_consumer import IMPORTS, block_with
 from tools.shipped_app import copy_shipped_app
 
 pytestmark = pytest.mark.long("it runs the app's tests again in an edited copy")
@@ -35,7 +36,7 @@ def pytest_collection_modifyitems(items):
     items[:] = filter(uses_the_app, items)
 """
 STORAGE = """
-from aws_cdk import CfnOutput, RemovalPolicy, aws_dynamodb, aws_s3, aws_sqs
+from aws_cdk import CfnOutput, RemovalPolicy, aws_dynamodb, aws_s3, aws_secretsmanager, aws_sqs
 
 key = aws_dynamodb.Attribute(name="id", type=aws_dynamodb.AttributeType.STRING)
 table = aws_dynamodb.Table(self, "Invoices", partition_key=key)
@@ -49,29 +50,28 @@ bucket.grant_read_write(billing.function)
 undelivered = aws_sqs.DeadLetterQueue(queue=aws_sqs.Queue(self, "Bounces"), max_receive_count=3)
 aws_sqs.Queue(self, "Emails", dead_letter_queue=undelivered).grant_send_messages(billing.function)
 aws_dynamodb.Table(self, "NotGrantedYet", partition_key=key)
+aws_secretsmanager.Secret(self, "NotReadYet")
 """
 
 
-def printed_block(text):
-    blocks = blocks_of(ROOT / "docs/getting-started/deploy.md", ROOT)
-    return next(block.text for block in blocks if block.language == "python" and text in block.text)
-
-
 def add_printed_consumer(folder):
-    """Replaces any consumers that you added with the printed one, plus a layer and storage."""
+    """Replaces any consumers that you added with the printed one, its database and more storage."""
     shutil.rmtree(folder / "functions/billing", ignore_errors=True)
     (folder / "functions/billing").mkdir()
-    (folder / "functions/billing/handler.py").write_text(printed_block("lambda_handler"), "utf-8")
-    (folder / "functions/billing/requirements.txt").write_text("pydantic\n", "utf-8")
+    (folder / "functions/billing/handler.py").write_text(block_with("import psycopg"), "utf-8")
+    (folder / "functions/billing/requirements.txt").write_text(
+        block_with("psycopg[binary]"), "utf-8"
+    )
     stack = folder / "stacks/order_latency_stack.py"
-    lines = textwrap.indent(printed_block("add_function(shared") + STORAGE, " " * 8)
+    consumer = block_with("DatabaseInstance(").replace("source=orders.stream", "source=fan_out")
+    lines = textwrap.indent(block_with("fan_out = ") + consumer + STORAGE, " " * 8)
     source, count = re.subn(
         r"(?s)(# Add your own consumers here.*?\n).*?(?=\n +StreamAlarms\()",
         lambda match: match[1] + lines,
         stack.read_text("utf-8"),
     )
     assert count == 1
-    stack.write_text(source + printed_block("import FunctionNames"), "utf-8")
+    stack.write_text(source + IMPORTS + "from aws_cdk import aws_kinesis\n", "utf-8")
 
 
 def edit_settings(path):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shardlane_lab.aws.template import read_assembly
+from shardlane_lab.aws.template import read_supported
 from tests.e2e.docs.blocks import ROOT, TAGS, Block, blocks_of, pages, script, works
 from tests.e2e.docs.commands import check
 
@@ -69,7 +69,7 @@ def test_the_deploy_command_of_the_readme_synthesizes_the_app(tmp_path, shipped_
     (block,) = (each for each in SHELL if each.page == "README.md" and " deploy" in each.text)
     command = block.text.replace(" deploy", f" synth -q --no-notices --output {tmp_path}")
     works(command, block.name, shipped_app)
-    assert {each.kind for each in read_assembly(tmp_path).mappings} == {"standard", "efo"}
+    assert {each.kind for each in read_supported(tmp_path).mappings} == {"standard", "efo"}
 
 
 def test_the_index_and_the_sidebar_list_every_page():
