@@ -28,7 +28,8 @@ def adopt(
             "adopts must be an event source, such as a KinesisEventSource, got "
             f"{type(event_source).__name__}. A mapping from add_event_source_mapping keeps its "
             "position only if it keeps its logical ID. Follow "
-            "docs/guides/cdk.md#keep-a-mapping-that-has-no-event-source in shardlane."
+            "docs/guides/cdk.md#keep-a-mapping-that-has-no-event-source in shardlane, and deploy "
+            "as docs/migration/deploying.md describes."
         )
     existing_ids = {child.node.id for child in function.node.children}
     function.add_event_source(event_source)

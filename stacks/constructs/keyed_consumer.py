@@ -52,7 +52,7 @@ class KeyedConsumer(Construct):
             a failing batch after 10 retries by default, which can take under two minutes. See
             `MappingProps`.
         adopts: The event source that you previously passed to `add_event_source`. Its mapping is
-            updated in place and keeps its position in the stream. Lambda updates the function
+            updated in place and keeps its position in the stream. A deployment updates the function
             before the mapping, so follow docs/migration/deploying.md, or records can be lost.
         on_failure: The destination for batches that Lambda discards. Default: a new queue.
         alarms: The alarm settings, or `None` to create no alarms.
@@ -61,7 +61,8 @@ class KeyedConsumer(Construct):
         paused: `True` disables the mapping and the function's redrives. The position and the lot
             are kept, and synthesis states how long the pause can last. Deploy `False` to resume.
             If you omit it, deployments leave the mapping's state as it is, so pass `False` from
-            the start if reverting a pause should resume the mapping.
+            the start if reverting a pause should resume the mapping. `False` does not enable an
+            adopted event source that has `enabled=False`.
         max_parked_keys: Limits the number of parked keys, which keeps a large stream fast. At the
             limit, a failing record of another key blocks its shard and uses the mapping's retries,
             as under `stop`. If a function's consumers have different limits, the lowest applies.

@@ -78,7 +78,8 @@ RULES = {
         "One record that cannot be processed blocks its shard until it expires. Records behind it "
         "that expire in the meantime are lost.",
         "Set MaximumRetryAttempts or MaximumRecordAgeInSeconds, together with an on-failure "
-        "destination. To keep other keys moving, use KeyedBatchProcessor with FailurePolicy.park.",
+        "destination. To keep other keys moving, use KeyedBatchProcessor with FailurePolicy.park, "
+        "and deploy it as docs/migration/deploying.md describes.",
     ),
     "no-on-failure": Rule(
         "After the last retry, Lambda discards the records. Only the opt-in DroppedEventCount "

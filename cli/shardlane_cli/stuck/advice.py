@@ -239,7 +239,8 @@ def _suggest_unblocking(facts: Facts, *, is_lot_full: bool) -> Iterator[Advice]:
     if not mapping.partial:
         yield Advice(
             "To report failures per record, enable ReportBatchItemFailures in the mapping's "
-            "template and use KeyedBatchProcessor in the function."
+            "template and use KeyedBatchProcessor in the function. To deploy that without losing "
+            "records, follow docs/migration/deploying.md in shardlane."
         )
     if any(held.failing for held in facts.held) and not describe_environment_error(facts.function):
         variables = (facts.function.get("Environment") or {}).get("Variables") or {}
