@@ -121,13 +121,22 @@ def _uv(arguments):
     subprocess.run(command, capture_output=True, check=True)
 
 
+def _psql(arguments):
+    parser = argparse.ArgumentParser()
+    for flag in ("-A", "-t"):
+        parser.add_argument(flag, action="store_true")
+    for option in ("-c", "-d"):
+        parser.add_argument(option, required=True)
+    parser.parse_args(arguments)
+
+
 class Parsed(BaseException):
     """Stops a script as soon as it has parsed its arguments."""
 
 
 def _python(arguments):
     module, *options = arguments[1:] if arguments[0] == "-m" else arguments
-    if module in ("venv", "zipfile"):
+    if module in ("venv", "zipfile", "send.py"):  # The reader writes send.py.
         return
     if module == "pytest":
         assert all((ROOT / each).exists() for each in options if "/" in each)
@@ -155,6 +164,7 @@ PROGRAMS = {
     "make": _make,
     "npx": _cdk,
     "pip": _pip,
+    "psql": _psql,
     "pytest": lambda arguments: _python(["pytest", *arguments]),
     "python": _python,
     "python3": _python,
