@@ -186,8 +186,10 @@ def fault(distinct: CloudAssembly, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 def test_healthy_consumer_fires_no_alarm(fault: Faults, kind: Kind) -> None:
     quiet = fault(kind)
     quiet.minutes(10)
-    other = "lambda-efo" if kind == "standard" else "lambda-standard"
-    assert {name for name in quiet.alarms if not name.startswith(other)} <= quiet.silent()
+    # The trial does not run the other consumer, or one that you added.
+    watching = {name for name in quiet.alarms if name.startswith((f"lambda-{kind}", "stream"))}
+    assert watching
+    assert watching <= quiet.silent()
 
 
 @both_kinds

@@ -112,7 +112,9 @@ def test_the_command_line_gets_the_templates_that_the_tests_see(
         CDK_CONTEXT_JSON=json.dumps(context | {"aws:cdk:bundling-stacks": []}),
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
-    assert CloudAssembly(tmp_path / "out").templates == dev.templates
+    # The metadata of a layer that was not built contains the path of its source.
+    text = json.dumps(CloudAssembly(tmp_path / "out").templates, ensure_ascii=False)
+    assert json.loads(text.replace(str(shipped_app), str(ROOT))) == dev.templates
 
 
 def lint(assembly: CloudAssembly, capsys: pytest.CaptureFixture[str]) -> tuple[set[int], str]:
@@ -129,7 +131,8 @@ def test_shardlane_lint_has_no_findings_for_dev_and_prod(
     for assembly in (dev, prod):
         statuses, said = lint(assembly, capsys)
         assert statuses == {0}
-        assert "[" not in said
+        # A consumer that you added in a VPC always gets a reminder about its route to DynamoDB.
+        assert "[" not in (said.replace("[vpc]", "") if assembly.added else said)
         mappings = assembly.of_type("AWS::Lambda::EventSourceMapping")
         assert f"0 findings in {len(mappings)} Kinesis mappings" in said
 

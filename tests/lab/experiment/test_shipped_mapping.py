@@ -59,7 +59,8 @@ def test_an_experiment_gets_the_stream_and_the_copies_that_it_needs(template: Te
     assert len({each.uuid for each in standard}) == 5
     assert {each.function for each in standard} <= {each.name for each in five.functions}
     ten, _ = wire(experiment("ten-efo-consumers"), template)
-    assert len({each.name for each in ten.consumers}) == 10
+    shipped = ("shardlane-dev-lambda-efo", "shardlane-dev-boto3-efo")  # You may have added others.
+    assert len({each.name for each in ten.consumers if each.name.startswith(shipped)}) == 10
 
 
 def test_mapping_parameters_that_an_experiment_omits_are_unchanged() -> None:
