@@ -15,12 +15,13 @@ MODES = {"provisioned": 20, "on-demand": 20, "Advantage": 50}
 """The capacity modes, each with its quota of registered consumers per stream."""
 MONTH_H, MONTH_S = 730.0, 730.0 * 3600.0
 ADVANTAGE_MIN_GB = 25 * MIB * MONTH_S / GB
-"""The minimum billed in each direction per account and Region. The planner charges all of it to
-this stream."""
+"""The minimum GB per month that Advantage mode bills for writes, and again for reads. It applies
+per account and Region, but the planner charges all of it to this stream."""
 
 
 def stream_usage(question: Question, mode: str, shards: int, fan_out: int) -> dict[str, float]:
-    """``fan_out`` is the number of consumers that use enhanced fan-out."""
+    """Returns the monthly Kinesis usage by price name. ``fan_out`` is the number of consumers that
+    use enhanced fan-out."""
     records = question.rate_per_s * MONTH_S
     written_gb = records * math.ceil(question.record_bytes / 1024) * 1024 / GB
     read_gb = records * question.record_bytes / GB
@@ -57,7 +58,8 @@ def stream_usage(question: Question, mode: str, shards: int, fan_out: int) -> di
 def lambda_usage(
     question: Question, invocations_per_s: float, concurrency: float
 ) -> dict[str, float]:
-    """``concurrency`` is the mean number of running invocations."""
+    """Returns the monthly Lambda usage by price name. ``concurrency`` is the mean number of running
+    invocations."""
     if not invocations_per_s:
         return {}
     duration = "lambda_arm64_gb_second" if question.architecture == "arm64" else "lambda_gb_second"

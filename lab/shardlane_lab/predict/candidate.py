@@ -1,4 +1,4 @@
-"""One way to consume a stream in one capacity mode: its latency, cost and objections."""
+"""Evaluates the latency, cost and suitability of one way to consume a stream."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ MACHINES = "machines of boto3 consumers"
 
 @dataclass(frozen=True)
 class Candidate:
-    """The simulation runs when a property first needs it."""
+    """One way to consume a stream in one capacity mode. It is simulated when a property first needs
+    the results."""
 
     name: str
     mode: str
     groups: tuple[Group, ...]
-    """At most one group polls, so the groups do not affect each other."""
+    """The groups of consumers. At most one group polls, so they do not affect each other."""
     question: Question
     sizing: Sizing
     prices: RegionPrices
@@ -44,14 +45,16 @@ class Candidate:
     @cached_property
     def blockers(self) -> tuple[str, ...]:
         """The limits that make this candidate impossible."""
-        found = [
-            each
+        limits = [
+            limit
             for group in self.groups
-            for each in exceeded_limits(self.question, self.sizing, group)
+            for limit in exceeded_limits(self.question, self.sizing, group)
         ]
         if self.fan_out_consumers > MODES[self.mode]:
-            found.append(f"{self.mode} mode allows {MODES[self.mode]} fan-out consumers per stream")
-        return tuple(dict.fromkeys(found))
+            limits.append(
+                f"{self.mode} mode allows {MODES[self.mode]} fan-out consumers per stream"
+            )
+        return tuple(dict.fromkeys(limits))
 
     @cached_property
     def figures(self) -> tuple[GroupFigures, ...]:
@@ -61,14 +64,15 @@ class Candidate:
 
     @property
     def p99_ms(self) -> float:
-        """The p99 of the slowest group with its worst seed, or 0 if no record was handled."""
-        found = (each.handled_ms["p99"].high for each in self.figures if each.handled_ms)
-        return max(found, default=0.0)
+        """The highest p99 latency of any group in any simulated run, or 0 if no record was
+        handled."""
+        p99s_ms = (figures.handled_ms["p99"].high for figures in self.figures if figures.handled_ms)
+        return max(p99s_ms, default=0.0)
 
     @cached_property
     def cost(self) -> Cost:
-        invocations_per_s = sum(each.invocations_per_s for each in self.figures)
-        return self.cost_at(invocations_per_s, sum(each.concurrency for each in self.figures))
+        invocations_per_s = sum(figures.invocations_per_s for figures in self.figures)
+        return self.cost_at(invocations_per_s, sum(figures.concurrency for figures in self.figures))
 
     def cost_at(self, invocations_per_s: float, concurrency: float) -> Cost:
         """The monthly cost with the given Lambda usage."""
@@ -83,9 +87,9 @@ class Candidate:
     @cached_property
     def objections(self) -> tuple[str, ...]:
         """The reasons not to recommend this candidate, most serious first."""
-        return self.blockers or (*self._too_slow(), *over_budget(self.question, self.cost))
+        return self.blockers or (*self._check_performance(), *over_budget(self.question, self.cost))
 
-    def _too_slow(self) -> Iterator[str]:
+    def _check_performance(self) -> Iterator[str]:
         for group, figures in zip(self.groups, self.figures, strict=True):
             errors = figures.surfaced_per_hour * group.count
             if errors >= 1:
@@ -101,7 +105,7 @@ class Candidate:
         groups = self.groups
         return extrapolations(
             [group.kind for group in groups for _ in range(group.count)],
-            paces_ms=[each.interval_ms for each in groups if each.kind == "boto3-get-records"],
+            paces_ms=[group.interval_ms for group in groups if group.kind == "boto3-get-records"],
             rate_per_s=self.sizing.rate_per_s,
             record_bytes=self.question.record_bytes,
             handles=self.question.handler_ms > 0,
@@ -121,11 +125,19 @@ def over_budget(question: Question, cost: Cost) -> tuple[str, ...]:
 
 def ranked(candidates: Iterable[Candidate]) -> list[Candidate]:
     """Returns the candidates that meet the requirements, cheapest first."""
-    suitable = (each for each in candidates if not (each.lacks_machine_price or each.objections))
-    return sorted(suitable, key=rank)
+    suitable_candidates = (
+        candidate
+        for candidate in candidates
+        if not (candidate.lacks_machine_price or candidate.objections)
+    )
+    return sorted(suitable_candidates, key=rank)
 
 
 def rank(candidate: Candidate) -> tuple[int, float]:
-    """Incomplete totals come last, and are comparable only within one capacity mode."""
+    """Returns the sort key that orders candidates by monthly cost.
+
+    Candidates with unpriced items come last. They are grouped by capacity mode, because incomplete
+    totals are comparable only within one mode.
+    """
     cost = candidate.cost
     return 1 + list(MODES).index(candidate.mode) if cost.unknown else 0, cost.known_usd

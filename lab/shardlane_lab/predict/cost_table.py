@@ -36,15 +36,18 @@ def cost_table(question: Question, prices: RegionPrices) -> str:
         "| ---: |" + " ---: |" * len(COLUMNS),
     ]
     for consumers in range(1, MAX_CONSUMERS + 1):
-        offered = candidates(replace(question, consumers=consumers), sizing, prices)
-        cells = {f"{each.groups[0].kind} {each.mode}": _cell(each) for each in offered}
-        lines.append(f"| {consumers} | {' | '.join(cells[each] for each in COLUMNS.values())} |")
+        options = candidates(replace(question, consumers=consumers), sizing, prices)
+        cells = {
+            f"{option.groups[0].kind} {option.mode}": _format_cost(option) for option in options
+        }
+        lines.append(f"| {consumers} | {' | '.join(cells[key] for key in COLUMNS.values())} |")
     note = "A dash means that a limit is exceeded. A total marked ? omits items without a price."
     return "\n".join([*lines, "", note, ""])
 
 
-def _cell(candidate: Candidate) -> str:
-    """Assumes one invocation per record with fan-out, and otherwise one per shard and second."""
+def _format_cost(candidate: Candidate) -> str:
+    """Formats a candidate's monthly cost as a table cell. It assumes one invocation per record with
+    fan-out, and otherwise one per shard per second."""
     if candidate.blockers:
         return "–"
     (group,) = candidate.groups

@@ -34,19 +34,27 @@ SUBSCRIPTION_MS = 300_000.0
 
 
 def model_inputs(experiment: Experiment) -> tuple[ShardLoad, list[Reader]]:
-    """Raises ``ExperimentError`` listing the settings that the model does not support."""
+    """Converts an experiment to the model's load and readers.
+
+    Raises ``ExperimentError`` listing the settings that the model does not support.
+    """
     load, config = experiment.load, experiment.mapping.over(RECOMMENDED)
-    unsupported: dict[str, object] = {
+    unsupported_settings: dict[str, object] = {
         "more than one shard": experiment.shards > 1,
         **{name: getattr(experiment, name) for name in ("reshards", "faults", "outages")},
         "failing_key": experiment.failing_key,
         "load.poison": load.poison,
         "load.hot_key_share": load.hot_key_share,
         f"load.distribution {load.distribution!r}": load.distribution != "turns",
-        **{str(each.kind): each.kind.startswith("shardlane-") for each in experiment.consumers},
+        **{
+            str(consumer.kind): consumer.kind.startswith("shardlane-")
+            for consumer in experiment.consumers
+        },
     }
-    if used := ", ".join(name for name, is_used in unsupported.items() if is_used):
-        raise ExperimentError(f"{experiment.name}: the fast model does not support {used}")
+    if used_settings := ", ".join(
+        name for name, is_used in unsupported_settings.items() if is_used
+    ):
+        raise ExperimentError(f"{experiment.name}: the fast model does not support {used_settings}")
     readers = [
         Reader(
             label=label,
@@ -60,14 +68,16 @@ def model_inputs(experiment: Experiment) -> tuple[ShardLoad, list[Reader]]:
         )
         for label, consumer in experiment.labels()
     ]
-    uneven = load.steps or load.bursts
+    is_uneven = load.steps or load.bursts
     shard_load = ShardLoad(
         rate_per_s=load.rate_per_s,
         seconds=experiment.seconds,
         record_bytes=max(100, load.record_bytes),
         keys=load.keys,
         producer="one-by-one" if load.senders == 1 else "many",
-        schedule_ms=tuple(each.at_ms for each in experiment.plan().planned()) if uneven else None,
+        schedule_ms=tuple(send.at_ms for send in experiment.plan().planned())
+        if is_uneven
+        else None,
     )
     return shard_load, readers
 
@@ -76,8 +86,12 @@ def fast_run(experiment: Experiment, parameters: Parameters) -> Run:
     load, readers = model_inputs(experiment)
     if experiment.service.delays == "none":
         parameters = replace(parameters, delays=Delays.none(), polling=PollTiming.exact())
-        # Without a pause, a throttled loop would stop virtual time.
-        readers = [replace(e, interval_ms=max(e.interval_ms, ROUND_TRIP_MS)) for e in readers]
+        # Enforce a minimum pause between polls. Otherwise, a throttled poller would keep calling
+        # without ever advancing virtual time.
+        readers = [
+            replace(reader, interval_ms=max(reader.interval_ms, ROUND_TRIP_MS))
+            for reader in readers
+        ]
     run = simulate_shard(load, readers, parameters, experiment.service.seed)
     put_ms = run.arrivals.written_ms - run.arrivals.sent_ms
     settings = ("batch_size", "window_ms", "parallelization")
@@ -95,10 +109,10 @@ def fast_run(experiment: Experiment, parameters: Parameters) -> Run:
         published_round=experiment.published_round,
         consumers=tuple(
             replace(
-                shipped_consumer(each.reader.label, each.reader.kind),
-                surfaced_throttles=len(each.surfaced_ms),
+                shipped_consumer(reading.reader.label, reading.reader.kind),
+                surfaced_throttles=len(reading.surfaced_ms),
             )
-            for each in run.readings
+            for reading in run.readings
         ),
         environment={
             "python": platform.python_version(),
@@ -107,20 +121,20 @@ def fast_run(experiment: Experiment, parameters: Parameters) -> Run:
             "calibration": parameters.label,
             **described(experiment),
             "mappings": {
-                each.label: {name: getattr(each, name) for name in settings}
-                for each in readers
-                if each.is_mapping
+                reader.label: {name: getattr(reader, name) for name in settings}
+                for reader in readers
+                if reader.is_mapping
             },
         },
     )
-    data = list(_data("IncomingRecords", run.arrivals.written_ms, 1, StreamName=STREAM))
+    data = list(_make_points("IncomingRecords", run.arrivals.written_ms, 1, StreamName=STREAM))
     for reading, consumer in zip(run.readings, record.consumers, strict=True):
-        data += _metrics(reading, consumer, load.seconds)
-    samples = _samples(run, f"{experiment.name}-{experiment.service.seed}")
+        data += _generate_metrics(reading, consumer, load.seconds)
+    samples = _generate_samples(run, f"{experiment.name}-{experiment.service.seed}")
     return Run(record, list(samples), per_minute(data, EPOCH_MS))
 
 
-def _samples(run: ShardRun, name: str) -> Iterator[Sample]:
+def _generate_samples(run: ShardRun, name: str) -> Iterator[Sample]:
     arrivals = run.arrivals
     for reading in run.readings:
         for index, received_ms in enumerate(reading.received_ms.tolist()):
@@ -140,33 +154,39 @@ def _samples(run: ShardRun, name: str) -> Iterator[Sample]:
             )
 
 
-def _metrics(reading: Reading, consumer: ConsumerRecord, seconds: float) -> Iterator[Datum]:
-    """The CloudWatch data points that one consumer would cause."""
-    where = {"StreamName": STREAM}
-    yield from _data("GetRecords.Success", reading.answered_ms, 1, **where)
-    yield from _data("GetRecords.Success", reading.refused_ms, 0, **where)
-    yield from _data("ReadProvisionedThroughputExceeded", reading.refused_ms, 1, **where)
-    if consumer.efo_consumer:
-        where["ConsumerName"] = consumer.efo_consumer
-        renewed_ms = np.arange(0.0, seconds * 1000.0, SUBSCRIPTION_MS)
-        yield from _data("SubscribeToShard.Success", renewed_ms, 1, **where)
-        behind = "SubscribeToShardEvent.MillisBehindLatest"
-        yield from _data(behind, reading.received_ms, 0, "Milliseconds", **where)
-    if consumer.function:
-        at_ms, where = reading.invoked_ms, {"FunctionName": consumer.function}
-        yield from _data("Invocations", at_ms, 1, **where)
-        yield from _data("Errors", at_ms, 0, **where)
-        yield from _data("IteratorAge", at_ms, reading.iterator_age_ms, "Milliseconds", **where)
-        yield from _data("Duration", at_ms, reading.duration_ms, "Milliseconds", **where)
-    if consumer.mapping_uuid:
-        where = {"EventSourceMappingUUID": consumer.mapping_uuid}
-        yield from _data("InvokedEventCount", reading.received_ms, 1, **where)
-
-
-def _data(
-    name: str, at_ms: Times, values: Times | float, unit: str = "Count", **where: str
+def _generate_metrics(
+    reading: Reading, consumer: ConsumerRecord, seconds: float
 ) -> Iterator[Datum]:
-    namespace = "AWS/Kinesis" if "StreamName" in where else "AWS/Lambda"
-    pairs = dimensions(**where)
-    for moment, value in np.broadcast(at_ms, values):
-        yield Datum(namespace, name, pairs, float(value), EPOCH_MS + float(moment), unit)
+    """The CloudWatch data points that one consumer would cause."""
+    resource = {"StreamName": STREAM}
+    yield from _make_points("GetRecords.Success", reading.answered_ms, 1, **resource)
+    yield from _make_points("GetRecords.Success", reading.refused_ms, 0, **resource)
+    yield from _make_points("ReadProvisionedThroughputExceeded", reading.refused_ms, 1, **resource)
+    if consumer.efo_consumer:
+        resource["ConsumerName"] = consumer.efo_consumer
+        renewed_ms = np.arange(0.0, seconds * 1000.0, SUBSCRIPTION_MS)
+        yield from _make_points("SubscribeToShard.Success", renewed_ms, 1, **resource)
+        lag_metric = "SubscribeToShardEvent.MillisBehindLatest"
+        yield from _make_points(lag_metric, reading.received_ms, 0, "Milliseconds", **resource)
+    if consumer.function:
+        invoked_ms, resource = reading.invoked_ms, {"FunctionName": consumer.function}
+        yield from _make_points("Invocations", invoked_ms, 1, **resource)
+        yield from _make_points("Errors", invoked_ms, 0, **resource)
+        yield from _make_points(
+            "IteratorAge", invoked_ms, reading.iterator_age_ms, "Milliseconds", **resource
+        )
+        yield from _make_points(
+            "Duration", invoked_ms, reading.duration_ms, "Milliseconds", **resource
+        )
+    if consumer.mapping_uuid:
+        resource = {"EventSourceMappingUUID": consumer.mapping_uuid}
+        yield from _make_points("InvokedEventCount", reading.received_ms, 1, **resource)
+
+
+def _make_points(
+    name: str, times_ms: Times, values: Times | float, unit: str = "Count", **resource: str
+) -> Iterator[Datum]:
+    namespace = "AWS/Kinesis" if "StreamName" in resource else "AWS/Lambda"
+    pairs = dimensions(**resource)
+    for time_ms, value in np.broadcast(times_ms, values):
+        yield Datum(namespace, name, pairs, float(value), EPOCH_MS + float(time_ms), unit)

@@ -16,7 +16,8 @@ from shardlane_lab.predict.seeds import MapSeeds, round_inputs
 
 MAX_SEEDS = 20
 MIN_DEVIATION = 0.005
-"""Each published figure comes from one run, so differences below 0.5 % are not meaningful."""
+"""The lower bound of the standard deviation that scales a score. Each published figure comes from
+one run, so differences below 0.5% are not meaningful."""
 
 FITTED: Sequence[tuple[str, Sequence[float], str, Sequence[int]]] = (
     ("delays.visibility_base_ms", (11, 16, 21, 26, 31), "boto3-get-records", (50,)),
@@ -38,8 +39,10 @@ def fit_scores(seeds: int, map_seeds: MapSeeds = map) -> Iterator[dict[str, Any]
     for path, values, label, percents in FITTED:
         section, name = path.split(".")
         settings = getattr(H0, section)
-        (reader,) = (each for each in all_readers if each.label == label)
-        readers = [e for e in all_readers if e.shares_reads] if reader.shares_reads else [reader]
+        (reader,) = (reader for reader in all_readers if reader.label == label)
+        readers = (
+            [peer for peer in all_readers if peer.shares_reads] if reader.shares_reads else [reader]
+        )
         scores = {}
         for value in values:
             parameters = replace(H0, **{section: replace(settings, **{name: value})})
@@ -48,7 +51,9 @@ def fit_scores(seeds: int, map_seeds: MapSeeds = map) -> Iterator[dict[str, Any]
                 sorted(run.latency_ms(run.readings[readers.index(reader)]).tolist())
                 for run in map_seeds(simulate, range(min(seeds, MAX_SEEDS)))
             ]
-            scores[value] = fmean(_deviation(latencies, label, each) ** 2 for each in percents)
+            scores[value] = fmean(
+                _compute_deviation(latencies, label, percent) ** 2 for percent in percents
+            )
         yield {
             "value": name,
             "used": float(getattr(settings, name)),
@@ -57,9 +62,11 @@ def fit_scores(seeds: int, map_seeds: MapSeeds = map) -> Iterator[dict[str, Any]
         }
 
 
-def _deviation(latencies: Sequence[Sequence[float]], label: str, percent: int) -> float:
+def _compute_deviation(latencies: Sequence[Sequence[float]], label: str, percent: int) -> float:
     """The distance from the published percentile, in standard deviations across the seeds."""
     name = "max" if percent == 100 else f"p{percent}"
-    published = published_round("1").arrival_to_receive[label][name]
-    logs = [math.log(percentile(each, percent) / published) for each in latencies]
-    return median(logs) / max(pstdev(logs), MIN_DEVIATION)
+    published_ms = published_round("1").arrival_to_receive[label][name]
+    log_ratios = [
+        math.log(percentile(run_latencies, percent) / published_ms) for run_latencies in latencies
+    ]
+    return median(log_ratios) / max(pstdev(log_ratios), MIN_DEVIATION)

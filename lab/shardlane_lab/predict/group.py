@@ -44,7 +44,8 @@ class Group:
 
 
 def group_for(question: Question, sizing: Sizing, kind: Kind, max_lanes: int = MAX_LANES) -> Group:
-    """All consumers of ``question``, with the fewest lanes that keep up with the busiest shard."""
+    """Returns a group of all the workload's consumers, with the lowest concurrency that keeps up
+    with the busiest shard."""
     lanes = math.ceil(sizing.rate_per_s * question.handler_ms / 1000.0 / MAX_HANDLER_UTILIZATION)
     return Group(
         kind=kind,
@@ -82,22 +83,27 @@ def catch_up_minutes(question: Question, sizing: Sizing, group: Group) -> float 
     if not question.outage_minutes:
         return 0.0
     size = question.record_bytes
-    spare = min(_read_per_s(group, size), _handled_per_s(group, sizing, size)) - sizing.rate_per_s
-    return sizing.rate_per_s * question.outage_minutes / spare if spare > 0 else None
+    spare_per_s = (
+        min(_estimate_read_rate(group, size), _estimate_handling_rate(group, sizing, size))
+        - sizing.rate_per_s
+    )
+    return sizing.rate_per_s * question.outage_minutes / spare_per_s if spare_per_s > 0 else None
 
 
-def _read_per_s(group: Group, record_bytes: int) -> float:
-    by_bytes = READ_BYTES_PER_S / record_bytes
+def _estimate_read_rate(group: Group, record_bytes: int) -> float:
+    byte_limited_rate = READ_BYTES_PER_S / record_bytes
     if group.fans_out:
-        return by_bytes
-    calls = READS_PER_S / group.count
+        return byte_limited_rate
+    calls_per_s = READS_PER_S / group.count
     if not group.is_mapping:
-        calls = min(calls, 1000.0 / max(group.interval_ms, 1.0))
-    per_call = min(H0.limits.records_per_read, max(1, H0.limits.bytes_per_read // record_bytes))
-    return min(by_bytes / group.count, calls * per_call)
+        calls_per_s = min(calls_per_s, 1000.0 / max(group.interval_ms, 1.0))
+    records_per_call = min(
+        H0.limits.records_per_read, max(1, H0.limits.bytes_per_read // record_bytes)
+    )
+    return min(byte_limited_rate / group.count, calls_per_s * records_per_call)
 
 
-def _handled_per_s(group: Group, sizing: Sizing, record_bytes: int) -> float:
+def _estimate_handling_rate(group: Group, sizing: Sizing, record_bytes: int) -> float:
     record_ms = group.handler_ms
     if group.is_mapping:
         record_ms += H0.function_overhead_ms / records_per_batch(group.batch_size, record_bytes)

@@ -1,4 +1,5 @@
-"""Simulates a group of consumers on the busiest shard and summarizes all seeds."""
+"""Simulates a group of consumers on the busiest shard with several random seeds, and summarizes the
+results."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from shardlane_lab.predict.sizing import Sizing
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """One latency percentile across the seeds."""
+    """The median, minimum and maximum of one latency percentile across the simulated runs."""
 
     median: float
     low: float
@@ -36,16 +37,17 @@ class Band:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupFigures:
     received_ms: Mapping[str, Band]
-    """From arrival to receipt: ``p50``, ``p90`` and ``p99``. Empty if no record arrived."""
+    """The ``p50``, ``p90`` and ``p99`` latency from arrival to receipt. It is empty if no record
+    arrived."""
     handled_ms: Mapping[str, Band]
-    """From arrival to the end of handling."""
+    """The same percentiles of the latency from arrival to the end of handling."""
     throttled_per_minute: float
     surfaced_per_hour: float
     """Throttling errors that remain after the SDK's retries, per consumer."""
     quota_lowest: int | None
     iterator_age_ms: float | None
     invocations_per_s: float
-    """For all functions and shards together."""
+    """The total invocation rate of all functions on all shards."""
     busy_ms: float
     """The mean duration of an invocation."""
     missing: int
@@ -59,10 +61,12 @@ def measure(question: Question, sizing: Sizing, group: Group) -> GroupFigures:
     rate_per_s = sizing.rate_per_s
     max_records = 20_000
     if group.kind == "boto3-get-records" and group.count * 1000 > READS_PER_S * group.interval_ms:
-        max_records = 1_000_000 // group.count  # throttled pollers degrade only after minutes
+        # Simulate more records, because throttled pollers degrade only after several minutes.
+        max_records = 1_000_000 // group.count
     load = ShardLoad(
         rate_per_s=rate_per_s,
-        # Long enough to drain a retry quota and to see 100 records, but limited for a busy shard.
+        # Run long enough to exhaust the SDK's retry quota and to see 100 records. A busy shard gets
+        # a shorter run, which limits the number of simulated records.
         seconds=min(max(600.0, 100 / rate_per_s), 7200.0, max(20.0, max_records / rate_per_s)),
         record_bytes=question.record_bytes,
         keys=sizing.busiest_keys,
@@ -70,15 +74,16 @@ def measure(question: Question, sizing: Sizing, group: Group) -> GroupFigures:
         producer="many",
     )
     # Fan-out consumers do not affect each other, so one represents them all.
-    simulated = replace(group, count=1, interval_ms=0.0) if group.fans_out else group
-    found = _simulate(load, simulated, question.calibration, question.seeds)
-    invocations = found.invocations_per_s / sizing.busiest_share * group.count
-    return replace(found, invocations_per_s=invocations)
+    simulated_group = replace(group, count=1, interval_ms=0.0) if group.fans_out else group
+    figures = _simulate(load, simulated_group, question.calibration, question.seeds)
+    invocations = figures.invocations_per_s / sizing.busiest_share * group.count
+    return replace(figures, invocations_per_s=invocations)
 
 
 @lru_cache(maxsize=256)
 def _simulate(load: ShardLoad, group: Group, calibration: str, seeds: int) -> GroupFigures:
-    """Counts the invocations of one function on one shard."""
+    """Simulates the group once per seed and summarizes the runs. The resulting invocation rate is
+    that of one function on one shard."""
     readers = [
         Reader(
             label=f"{group.kind}-{number}",
@@ -92,19 +97,21 @@ def _simulate(load: ShardLoad, group: Group, calibration: str, seeds: int) -> Gr
         )
         for number in range(group.count)
     ]
-    received, handled, totals = [], [], []
+    receipt_latencies, handling_latencies, totals = [], [], []
     quotas: list[int] = []
     for seed in range(seeds):
         run = simulate_shard(load, readers, CALIBRATIONS[calibration], seed)
-        received.append(_pooled(run, run.latency_ms))
-        handled.append(_pooled(run, run.handled_ms))
-        totals += [_totals(run, each) for each in run.readings]
-        quotas += [each.quota_lowest for each in run.readings if each.quota_lowest is not None]
-    total = {name: sum(each[name] for each in totals) for name in totals[0]}
+        receipt_latencies.append(_pool_latencies(run, run.latency_ms))
+        handling_latencies.append(_pool_latencies(run, run.handled_ms))
+        totals += [_compute_totals(run, reading) for reading in run.readings]
+        quotas += [
+            reading.quota_lowest for reading in run.readings if reading.quota_lowest is not None
+        ]
+    total = {name: sum(reader_totals[name] for reader_totals in totals) for name in totals[0]}
     invocations, consumer_s = total["invocations"], len(totals) * load.seconds
     return GroupFigures(
-        received_ms=_bands(received),
-        handled_ms=_bands(handled),
+        received_ms=_compute_bands(receipt_latencies),
+        handled_ms=_compute_bands(handling_latencies),
         throttled_per_minute=total["throttled_per_minute"] / seeds,
         surfaced_per_hour=total["surfaced"] * 3600 / consumer_s,
         quota_lowest=median_high(quotas) if quotas else None,
@@ -115,7 +122,7 @@ def _simulate(load: ShardLoad, group: Group, calibration: str, seeds: int) -> Gr
     )
 
 
-def _totals(run: ShardRun, reading: Reading) -> dict[str, float]:
+def _compute_totals(run: ShardRun, reading: Reading) -> dict[str, float]:
     return {
         "throttled_per_minute": run.per_minute(reading.refused_ms),
         "surfaced": len(reading.surfaced_ms),
@@ -126,15 +133,15 @@ def _totals(run: ShardRun, reading: Reading) -> dict[str, float]:
     }
 
 
-def _pooled(run: ShardRun, latencies: Callable[[Reading], Times]) -> Distribution | None:
+def _pool_latencies(run: ShardRun, latencies: Callable[[Reading], Times]) -> Distribution | None:
     return distribution(
-        np.sort(np.concatenate([latencies(each) for each in run.readings])).tolist()
+        np.sort(np.concatenate([latencies(reading) for reading in run.readings])).tolist()
     )
 
 
-def _bands(seeds: Sequence[Distribution | None]) -> dict[str, Band]:
+def _compute_bands(seed_latencies: Sequence[Distribution | None]) -> dict[str, Band]:
     return {
         name: Band(median_high(values), min(values), max(values))
         for name in ("p50", "p90", "p99")
-        if (values := [getattr(each, name) for each in seeds if each])
+        if (values := [getattr(latency, name) for latency in seed_latencies if latency])
     }

@@ -99,8 +99,9 @@ class Parameters:
     """The polling behavior of a standard mapping."""
     retries: RetryRules = field(default_factory=RetryRules)
     rejected_poll_s: float = 1.0
-    """The maximum of the uniformly random pause after a mapping's throttled poll, which requires
-    several mappings on a shard. This is an assumption, because AWS documents no value."""
+    """The longest pause after a mapping's poll is throttled, which happens only if several mappings
+    share a shard. The pause is uniformly random. This is an assumption, because AWS documents no
+    value."""
     function_overhead_ms: float = 5.0
     """The duration of an invocation, excluding the handler. This is an assumption, which does not
     affect the published latencies."""
@@ -116,13 +117,13 @@ H1 = replace(H0, label="H1", retries=RETRY_CALIBRATIONS["H1"])
 """The calibration with 1.29 times botocore's backoff. The factor was tuned on Round 2, and nothing
 in botocore explains it."""
 
-CALIBRATIONS = {each.label: each for each in (H0, H1)}
+CALIBRATIONS = {calibration.label: calibration for calibration in (H0, H1)}
 
 
 # --- results ----------------------------------------------------------------------------------
 
 
-def _none() -> Times:
+def _make_empty_times() -> Times:
     return np.empty(0)
 
 
@@ -138,17 +139,17 @@ class Reading:
     """For each record, the size of the batch in which it was received."""
     quota_lowest: int | None = None
     """The fewest retry tokens that a boto3 poller had at any time."""
-    answered_ms: Times = field(default_factory=_none)
+    answered_ms: Times = field(default_factory=_make_empty_times)
     """The times of successful GetRecords calls."""
-    refused_ms: Times = field(default_factory=_none)
+    refused_ms: Times = field(default_factory=_make_empty_times)
     """The times of throttled GetRecords calls. Enhanced fan-out makes no such calls."""
-    surfaced_ms: Times = field(default_factory=_none)
+    surfaced_ms: Times = field(default_factory=_make_empty_times)
     """The times of throttling errors that remained after boto3's retries."""
-    invoked_ms: Times = field(default_factory=_none)
+    invoked_ms: Times = field(default_factory=_make_empty_times)
     """The times of a mapping's invocations, in order."""
-    iterator_age_ms: Times = field(default_factory=_none)
+    iterator_age_ms: Times = field(default_factory=_make_empty_times)
     """The age of the oldest record in each invocation."""
-    duration_ms: Times = field(default_factory=_none)
+    duration_ms: Times = field(default_factory=_make_empty_times)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -186,22 +187,26 @@ class ShardRun:
 
     def per_minute(self, times_ms: Times) -> float:
         """Returns the average number of ``times_ms`` per minute while the load is being sent."""
-        within = np.count_nonzero((times_ms >= 0) & (times_ms < self.load.seconds * 1000))
-        return float(within) * 60.0 / self.load.seconds
+        count = np.count_nonzero((times_ms >= 0) & (times_ms < self.load.seconds * 1000))
+        return float(count) * 60.0 / self.load.seconds
 
 
 def simulate_shard(
     load: ShardLoad, readers: Sequence[Reader], parameters: Parameters, seed: int
 ) -> ShardRun:
     rng = np.random.default_rng([seed, 0])
-    came = _arrivals(load, parameters.delays, rng)
-    reads = _read_in_turns(load, came, readers, parameters, seed)
+    arrivals = _generate_arrivals(load, parameters.delays, rng)
+    read_logs = _simulate_pollers(load, arrivals, readers, parameters, seed)
     readings = []
     for reader in readers:
-        log = reads.get(reader.label)
-        ready_ms = _pushed_ms(reader, came, parameters.delays, rng) if log is None else log.ready_ms
-        handle = _invoked if reader.is_mapping else _looped
-        reading = handle(reader, load, came, ready_ms, parameters, rng)
+        log = read_logs.get(reader.label)
+        ready_ms = (
+            _sample_push_times(reader, arrivals, parameters.delays, rng)
+            if log is None
+            else log.ready_ms
+        )
+        handle = _simulate_invocations if reader.is_mapping else _simulate_boto3_handling
+        reading = handle(reader, load, arrivals, ready_ms, parameters, rng)
         if log is not None:
             reading = replace(
                 reading,
@@ -211,13 +216,13 @@ def simulate_shard(
                 quota_lowest=log.quota_lowest,
             )
         readings.append(reading)
-    return ShardRun(load=load, arrivals=came, readings=tuple(readings))
+    return ShardRun(load=load, arrivals=arrivals, readings=tuple(readings))
 
 
 # --- arrivals ---------------------------------------------------------------------------------
 
 
-def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arrivals:
+def _generate_arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arrivals:
     """Generates the arrivals, which all readers share. Sends are evenly spaced, follow a Poisson
     process, or use ``schedule_ms``."""
     count = round(load.rate_per_s * load.seconds)
@@ -233,8 +238,8 @@ def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arri
     sent_ms, seq = scheduled_ms, np.arange(count)
     # A put starts late if the previous puts have overrun the schedule.
     if load.producer == "one-by-one":
-        before_ms = np.concatenate(([0.0], np.cumsum(put_ms)[:-1])) if count else put_ms
-        sent_ms = np.maximum.accumulate(scheduled_ms - before_ms) + before_ms
+        earlier_puts_ms = np.concatenate(([0.0], np.cumsum(put_ms)[:-1])) if count else put_ms
+        sent_ms = np.maximum.accumulate(scheduled_ms - earlier_puts_ms) + earlier_puts_ms
     written_ms = sent_ms + put_ms
     if load.producer == "many":
         seq = np.argsort(written_ms, kind="stable")
@@ -253,9 +258,12 @@ def _arrivals(load: ShardLoad, delays: Delays, rng: np.random.Generator) -> Arri
     )
 
 
-def _pushed_ms(reader: Reader, came: Arrivals, delays: Delays, rng: np.random.Generator) -> Times:
-    """Draws when enhanced fan-out delivers each record. Other readers do not affect this."""
-    count = len(came.written_ms)
+def _sample_push_times(
+    reader: Reader, arrivals: Arrivals, delays: Delays, rng: np.random.Generator
+) -> Times:
+    """Returns a randomly sampled time at which enhanced fan-out delivers each record. Other readers
+    do not affect these times."""
+    count = len(arrivals.written_ms)
     delay_ms = np.full(count, float(delays.push_base_ms))
     if delays.push_spread_ms:
         delay_ms += rng.uniform(0.0, delays.push_spread_ms, count)
@@ -263,9 +271,9 @@ def _pushed_ms(reader: Reader, came: Arrivals, delays: Delays, rng: np.random.Ge
         delay_ms += rng.normal(0.0, delays.push_sigma_ms, count)
     if reader.kind == "boto3-efo":
         delay_ms += delays.push_client_ms
-        late = rng.random(count) < delays.push_client_tail_share
-        delay_ms += late * rng.exponential(delays.push_client_tail_mean_ms or 1.0, count)
-    return np.maximum.accumulate(came.written_ms + np.maximum(delay_ms, 0.0))
+        is_late = rng.random(count) < delays.push_client_tail_share
+        delay_ms += is_late * rng.exponential(delays.push_client_tail_mean_ms or 1.0, count)
+    return np.maximum.accumulate(arrivals.written_ms + np.maximum(delay_ms, 0.0))
 
 
 # --- readers that share the shard's reads -----------------------------------------------------
@@ -279,13 +287,14 @@ class _Gate:
     """
 
     def __init__(self, limits: Limits, most_bytes: float) -> None:
-        """``most_bytes`` is the total that all readers will read during the run."""
+        """Creates the rate limiters. ``most_bytes`` is the total that all readers will read during
+        the run."""
         self.calls = limits.get_records_limiter()
         rate = limits.read_bytes_per_s
         self._bytes = limiter(rate) if rate is not None and most_bytes > rate else None
 
     def take(self, now_ms: float) -> bool:
-        """Returns whether a call is allowed, and if so, charges it."""
+        """Returns whether a call is allowed, and if so, counts it toward the call limit."""
         if self._bytes is not None and not self._bytes.allows(now_ms, 0.0):
             return False
         if not self.calls.allows(now_ms, 1.0):
@@ -302,7 +311,7 @@ class _Log:
     """One reader's position in the shard and the history of its calls."""
 
     def __init__(self, visible_ms: Sequence[float], limit: int) -> None:
-        """``limit`` is the maximum number of records in a response."""
+        """Starts at the first record. ``limit`` is the maximum number of records in a response."""
         self._visible_ms = visible_ms
         self._limit = limit
         self._ends = [0]
@@ -337,9 +346,9 @@ class _Log:
         return np.repeat(np.array(self._received_ms), np.diff(np.array(self._ends)))
 
 
-def _read_in_turns(
+def _simulate_pollers(
     load: ShardLoad,
-    came: Arrivals,
+    arrivals: Arrivals,
     readers: Sequence[Reader],
     parameters: Parameters,
     seed: int,
@@ -348,37 +357,43 @@ def _read_in_turns(
 
     Each reader is a generator that yields the time of its next call. The earliest one runs next.
     """
-    sharing = [reader for reader in readers if reader.shares_reads]
-    limits, visible_ms = parameters.limits, came.visible_ms.tolist()
-    gate = _Gate(limits, len(visible_ms) * load.record_bytes * len(sharing))
-    most = max(1, min(limits.records_per_read, limits.bytes_per_read // load.record_bytes))
-    logs = {reader.label: _Log(visible_ms, most) for reader in sharing}
-    alone = sum(reader.kind == "lambda-standard" for reader in sharing) == 1
-    start = Random(f"{seed}:start")
-    due = []
-    for number, reader in enumerate(sharing, start=1):
-        at_ms = start.random() * 1000.0 - parameters.reading_before_ms
-        rest = (logs[reader.label], gate, parameters, load.record_bytes, Random(f"{seed}:{number}"))
+    pollers = [reader for reader in readers if reader.shares_reads]
+    limits, visible_ms = parameters.limits, arrivals.visible_ms.tolist()
+    gate = _Gate(limits, len(visible_ms) * load.record_bytes * len(pollers))
+    max_records = max(1, min(limits.records_per_read, limits.bytes_per_read // load.record_bytes))
+    logs = {reader.label: _Log(visible_ms, max_records) for reader in pollers}
+    is_only_mapping = sum(reader.kind == "lambda-standard" for reader in pollers) == 1
+    start_rng = Random(f"{seed}:start")
+    call_heap = []
+    for number, reader in enumerate(pollers, start=1):
+        first_call_ms = start_rng.random() * 1000.0 - parameters.reading_before_ms
+        poll_args = (
+            logs[reader.label],
+            gate,
+            parameters,
+            load.record_bytes,
+            Random(f"{seed}:{number}"),
+        )
         if reader.kind == "lambda-standard":
-            calls = _mapping_polls(at_ms, alone, *rest)
+            calls = _simulate_mapping_polls(first_call_ms, is_only_mapping, *poll_args)
         else:
-            calls = _loop_polls(at_ms, reader.interval_ms, *rest)
-        due.append((next(calls), number, calls))
-    heapq.heapify(due)
+            calls = _simulate_boto3_polls(first_call_ms, reader.interval_ms, *poll_args)
+        call_heap.append((next(calls), number, calls))
+    heapq.heapify(call_heap)
     end_ms = load.seconds * 1000.0
     give_up_ms = end_ms + GIVE_UP_MS
-    while due:
-        while due[0][0] < end_ms:
-            _, number, calls = due[0]
-            heapq.heapreplace(due, (next(calls), number, calls))
+    while call_heap:
+        while call_heap[0][0] < end_ms:
+            _, number, calls = call_heap[0]
+            heapq.heapreplace(call_heap, (next(calls), number, calls))
         if end_ms >= give_up_ms or all(log.complete for log in logs.values()):
             break
         end_ms += SETTLE_MS
     return logs
 
 
-def _loop_polls(
-    at_ms: float,
+def _simulate_boto3_polls(
+    call_ms: float,
     interval_ms: float,
     log: _Log,
     gate: _Gate,
@@ -394,27 +409,27 @@ def _loop_polls(
     low_ms = delays.get_records_low_ms / 2.0
     spread_ms = delays.get_records_high_ms / 2.0 - low_ms
     while True:
-        yield at_ms
-        half_ms = low_ms + spread_ms * uniform()
-        back_ms = at_ms + half_ms
+        yield call_ms
+        one_way_ms = low_ms + spread_ms * uniform()
+        response_ms = call_ms + one_way_ms
         pause_ms = interval_ms
-        if gate.take(at_ms):
+        if gate.take(call_ms):
             client.succeeded()
-            gate.answered(at_ms, log.answer(at_ms, back_ms) * record_bytes)
+            gate.answered(call_ms, log.answer(call_ms, response_ms) * record_bytes)
         else:
-            log.refused_ms.append(at_ms)
-            before_retry_ms = client.refused()
+            log.refused_ms.append(call_ms)
+            backoff_ms = client.refused()
             log.quota_lowest = min(log.quota_lowest, client.quota)
-            if before_retry_ms is None:
-                log.surfaced_ms.append(back_ms)
+            if backoff_ms is None:
+                log.surfaced_ms.append(response_ms)
             else:
-                pause_ms = before_retry_ms
-        at_ms = back_ms + pause_ms + half_ms
+                pause_ms = backoff_ms
+        call_ms = response_ms + pause_ms + one_way_ms
 
 
-def _mapping_polls(
-    at_ms: float,
-    alone: bool,
+def _simulate_mapping_polls(
+    call_ms: float,
+    is_only_mapping: bool,
     log: _Log,
     gate: _Gate,
     parameters: Parameters,
@@ -428,15 +443,15 @@ def _mapping_polls(
     """
     delay_ms = (parameters.delays.get_records_low_ms + parameters.delays.get_records_high_ms) / 4.0
     while True:
-        yield at_ms
-        if alone:
-            gate.calls.charge(at_ms, 1.0)
-        elif not gate.take(at_ms):
-            log.refused_ms.append(at_ms)
-            at_ms += 1.0 + random.random() * parameters.rejected_poll_s * 1000.0
+        yield call_ms
+        if is_only_mapping:
+            gate.calls.charge(call_ms, 1.0)
+        elif not gate.take(call_ms):
+            log.refused_ms.append(call_ms)
+            call_ms += 1.0 + random.random() * parameters.rejected_poll_s * 1000.0
             continue
-        gate.answered(at_ms, log.answer(at_ms, at_ms + delay_ms) * record_bytes)
-        at_ms += parameters.polling.next_s(log.behind(at_ms), random) * 1000.0
+        gate.answered(call_ms, log.answer(call_ms, call_ms + delay_ms) * record_bytes)
+        call_ms += parameters.polling.next_s(log.behind(call_ms), random) * 1000.0
 
 
 # --- handling ---------------------------------------------------------------------------------
@@ -452,49 +467,51 @@ def event_bytes(record_bytes: int) -> int:
     return -(-record_bytes // 3) * 4 + ENVELOPE_BYTES
 
 
-def _invoked(
+def _simulate_invocations(
     reader: Reader,
     load: ShardLoad,
-    came: Arrivals,
+    arrivals: Arrivals,
     ready_ms: Times,
     parameters: Parameters,
     rng: np.random.Generator,
 ) -> Reading:
     """Simulates a mapping's invocations in ParallelizationFactor lanes. Reading continues in the
     meantime, so a slow handler delays records only at this stage."""
-    before_ms = parameters.polling.before_invoke_s * 1000.0 if reader.shares_reads else 0.0
-    most = records_per_batch(reader.batch_size, load.record_bytes)
+    invoke_delay_ms = parameters.polling.before_invoke_s * 1000.0 if reader.shares_reads else 0.0
+    max_records = records_per_batch(reader.batch_size, load.record_bytes)
     count = len(ready_ms)
     received_ms, done_ms = np.empty(count), np.empty(count)
     batch = np.empty(count, dtype=np.int64)
-    invoked = [np.empty((0, 3))]
-    for lane in _lanes(reader.parallelization, load, came, count, rng):
-        made = _batches(ready_ms[lane].tolist(), reader, most, before_ms, parameters)
-        first, at_ms, end_ms = made.T
-        size = np.diff(first, append=len(lane)).astype(np.int64)
-        received_ms[lane] = np.repeat(at_ms, size)
+    lane_invocations = [np.empty((0, 3))]
+    for lane in _assign_lanes(reader.parallelization, load, arrivals, count, rng):
+        batches = _form_batches(
+            ready_ms[lane].tolist(), reader, max_records, invoke_delay_ms, parameters
+        )
+        first_indexes, start_ms, end_ms = batches.T
+        size = np.diff(first_indexes, append=len(lane)).astype(np.int64)
+        received_ms[lane] = np.repeat(start_ms, size)
         batch[lane] = np.repeat(size, size)
-        turn = (np.arange(len(lane)) - np.repeat(first, size)) // reader.workers + 1
+        turn = (np.arange(len(lane)) - np.repeat(first_indexes, size)) // reader.workers + 1
         done_ms[lane] = received_ms[lane] + turn * reader.handler_ms
-        age_ms = at_ms - came.arrival_ms[lane[first.astype(np.int64)]]
-        invoked.append(np.column_stack((at_ms, age_ms, end_ms - at_ms)))
-    together = np.concatenate(invoked)
-    together = together[np.argsort(together[:, 0], kind="stable")]
+        age_ms = start_ms - arrivals.arrival_ms[lane[first_indexes.astype(np.int64)]]
+        lane_invocations.append(np.column_stack((start_ms, age_ms, end_ms - start_ms)))
+    invocations = np.concatenate(lane_invocations)
+    invocations = invocations[np.argsort(invocations[:, 0], kind="stable")]
     return Reading(
         reader=reader,
         received_ms=received_ms,
         done_ms=done_ms,
         batch=batch,
-        invoked_ms=together[:, 0],
-        iterator_age_ms=together[:, 1],
-        duration_ms=together[:, 2],
+        invoked_ms=invocations[:, 0],
+        iterator_age_ms=invocations[:, 1],
+        duration_ms=invocations[:, 2],
     )
 
 
-def _looped(
+def _simulate_boto3_handling(
     reader: Reader,
     load: ShardLoad,
-    came: Arrivals,
+    arrivals: Arrivals,
     ready_ms: Times,
     parameters: Parameters,
     rng: np.random.Generator,
@@ -503,10 +520,10 @@ def _looped(
     done_ms = ready_ms
     if reader.handler_ms:
         done_ms = np.empty(len(ready_ms))
-        for lane in _lanes(reader.workers, load, came, len(ready_ms), rng):
+        for lane in _assign_lanes(reader.workers, load, arrivals, len(ready_ms), rng):
             free_ms = float("-inf")
-            for position, at_ms in zip(lane.tolist(), ready_ms[lane].tolist(), strict=True):
-                free_ms = max(at_ms, free_ms) + reader.handler_ms
+            for position, received_ms in zip(lane.tolist(), ready_ms[lane].tolist(), strict=True):
+                free_ms = max(received_ms, free_ms) + reader.handler_ms
                 done_ms[position] = free_ms
     _, size = np.unique(ready_ms, return_counts=True)
     return Reading(
@@ -514,20 +531,24 @@ def _looped(
     )
 
 
-def _lanes(
-    lanes: int, load: ShardLoad, came: Arrivals, count: int, rng: np.random.Generator
+def _assign_lanes(
+    lanes: int, load: ShardLoad, arrivals: Arrivals, count: int, rng: np.random.Generator
 ) -> Iterator[NDArray[np.int64]]:
     """Yields the record indexes of each lane. Each key is assigned to one random lane, as a hash
     function would assign it."""
     if lanes == 1:
         yield np.arange(count)
         return
-    lane = rng.integers(0, lanes, load.keys)[came.keys[:count]]
+    lane = rng.integers(0, lanes, load.keys)[arrivals.keys[:count]]
     yield from (np.flatnonzero(lane == number) for number in np.unique(lane))
 
 
-def _batches(
-    ready_ms: list[float], reader: Reader, most: int, before_ms: float, parameters: Parameters
+def _form_batches(
+    ready_ms: list[float],
+    reader: Reader,
+    max_records: int,
+    invoke_delay_ms: float,
+    parameters: Parameters,
 ) -> Times:
     """Forms the batches of one lane, which runs one batch at a time.
 
@@ -535,18 +556,18 @@ def _batches(
     and the time at which it completes. The workers share a batch evenly.
     """
     count, window_ms = len(ready_ms), reader.window_ms
-    made: list[tuple[float, float, float]] = []
+    batches: list[tuple[float, float, float]] = []
     position, free_ms = 0, float("-inf")
     while position < count:
         due_ms = ready_ms[position] + window_ms
-        full = position + most - 1
-        if window_ms and full < count and ready_ms[full] < due_ms:
-            due_ms = ready_ms[full]
+        last_index = position + max_records - 1
+        if window_ms and last_index < count and ready_ms[last_index] < due_ms:
+            due_ms = ready_ms[last_index]
         start_ms = due_ms if due_ms > free_ms else free_ms
-        end = bisect_right(ready_ms, start_ms, position, min(count, position + most))
+        end = bisect_right(ready_ms, start_ms, position, min(count, position + max_records))
         turns = -(-(end - position) // reader.workers)
-        received_ms = start_ms + before_ms
+        received_ms = start_ms + invoke_delay_ms
         free_ms = received_ms + parameters.function_overhead_ms + turns * reader.handler_ms
-        made.append((position, received_ms, free_ms))
+        batches.append((position, received_ms, free_ms))
         position = end
-    return np.array(made).reshape(-1, 3)
+    return np.array(batches).reshape(-1, 3)

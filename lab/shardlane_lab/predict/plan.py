@@ -17,14 +17,14 @@ from shardlane_lab.predict.sizing import Sizing, size
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Option:
-    """One consumer type in all capacity modes."""
+    """The results for one consumer type, with its cost in each capacity mode."""
 
     name: str
     kind: Kind | None
-    """None for a Kinesis queue, which is not simulated."""
+    """The consumer type, or None for a Kinesis queue, which is not simulated."""
     p50_ms: float | None = None
     p99_ms: tuple[float, float] | None = None
-    """From arrival to the end of handling, in the median seed and the worst seed."""
+    """The p99 latency from arrival to the end of handling, in the median run and the worst run."""
     catch_up_minutes: float | None = None
     cost: Mapping[str, Cost]
     """The monthly cost in each possible mode."""
@@ -38,40 +38,55 @@ class Plan:
     prices: RegionPrices
     candidates: Sequence[Candidate]
     options: tuple[Option, ...]
-    """The queue comes last."""
+    """One option per consumer type, followed by the Kinesis queue."""
 
     @property
     def choice(self) -> tuple[Option, str] | None:
         """The recommended option and capacity mode. A queue is preferred if it is suitable."""
         queue = self.options[-1]
         if not queue.ruled_out:
-            modes = (m for m, cost in queue.cost.items() if not over_budget(self.question, cost))
+            modes = (
+                mode for mode, cost in queue.cost.items() if not over_budget(self.question, cost)
+            )
             return queue, next(modes)
         options = {option.name: option for option in self.options}
-        return next(((options[each.name], each.mode) for each in ranked(self.candidates)), None)
+        return next(
+            ((options[candidate.name], candidate.mode) for candidate in ranked(self.candidates)),
+            None,
+        )
 
     @property
     def outside(self) -> list[str]:
         """The conditions that the published measurement does not cover."""
-        return list(dict.fromkeys(text for each in self.candidates for text in each.extrapolations))
+        return list(
+            dict.fromkeys(
+                text for candidate in self.candidates for text in candidate.extrapolations
+            )
+        )
 
 
 def plan(question: Question, prices: RegionPrices) -> Plan:
-    """Raises ``LabError`` for a load that no number of shards can accept."""
+    """Sizes the stream and evaluates each way to consume it.
+
+    Raises ``LabError`` for a load that no number of shards can accept.
+    """
     sizing = size(question)
-    found = candidates(question, sizing, prices)
-    options = [_option(list(modes)) for _, modes in groupby(found, lambda each: each.name)]
+    all_candidates = candidates(question, sizing, prices)
+    options = [
+        _build_option(list(modes))
+        for _, modes in groupby(all_candidates, lambda candidate: candidate.name)
+    ]
     return Plan(
         question=question,
         sizing=sizing,
         prices=prices,
-        candidates=found,
-        options=(*options, _queue(question, prices)),
+        candidates=all_candidates,
+        options=(*options, _build_queue_option(question, prices)),
     )
 
 
 def candidates(question: Question, sizing: Sizing, prices: RegionPrices) -> list[Candidate]:
-    """Each consumer type in each capacity mode."""
+    """Returns a candidate for each combination of consumer type and capacity mode."""
     kinds: dict[str, Kind] = {
         "Lambda, standard mapping": "lambda-standard",
         "Lambda, enhanced fan-out": "lambda-efo",
@@ -86,10 +101,17 @@ def candidates(question: Question, sizing: Sizing, prices: RegionPrices) -> list
 
 
 def best_mode(modes: Sequence[Candidate]) -> Candidate:
-    return min(modes, key=lambda each: (bool(each.blockers), len(each.objections), rank(each)))
+    return min(
+        modes,
+        key=lambda candidate: (
+            bool(candidate.blockers),
+            len(candidate.objections),
+            rank(candidate),
+        ),
+    )
 
 
-def _option(modes: Sequence[Candidate]) -> Option:
+def _build_option(modes: Sequence[Candidate]) -> Option:
     best = best_mode(modes)
     (group,) = best.groups
     if best.blockers:
@@ -101,13 +123,14 @@ def _option(modes: Sequence[Candidate]) -> Option:
         p50_ms=latency["p50"].median if latency else None,
         p99_ms=(latency["p99"].median, latency["p99"].high) if latency else None,
         catch_up_minutes=catch_up_minutes(best.question, best.sizing, group),
-        cost={each.mode: each.cost for each in modes if not each.blockers},
+        cost={candidate.mode: candidate.cost for candidate in modes if not candidate.blockers},
         ruled_out=best.objections,
     )
 
 
-def _queue(question: Question, prices: RegionPrices) -> Option:
-    """A queue requires an on-demand mode, and two calls for every 10 records."""
+def _build_queue_option(question: Question, prices: RegionPrices) -> Option:
+    """Prices a Kinesis queue as an alternative. A queue requires an on-demand mode, and two calls
+    for every 10 records."""
     consumers = question.consumers
     requests = {"queue_requests_per_million": 2 * question.rate_per_s * consumers * MONTH_S / 10}
     cost = {
@@ -115,6 +138,12 @@ def _queue(question: Question, prices: RegionPrices) -> Option:
         for mode, max_consumers in MODES.items()
         if mode != "provisioned" and consumers <= max_consumers
     }
-    unordered = () if question.any_order else ("it does not keep the records of a key in order",)
-    too_expensive = over_budget(question, min(cost.values(), key=lambda each: each.known_usd))
-    return Option(name="Kinesis queue", kind=None, cost=cost, ruled_out=unordered + too_expensive)
+    order_objections = (
+        () if question.any_order else ("it does not keep the records of a key in order",)
+    )
+    cost_objections = over_budget(
+        question, min(cost.values(), key=lambda mode_cost: mode_cost.known_usd)
+    )
+    return Option(
+        name="Kinesis queue", kind=None, cost=cost, ruled_out=order_objections + cost_objections
+    )

@@ -24,7 +24,7 @@ def as_json(found: Plan) -> str:
             for option in found.options
         ],
         "outside": found.outside,
-        "prices": _price_source(found),
+        "prices": _format_price_source(found),
         "choice": choice and {"option": choice[0].name, "mode": choice[1]},
     }
     add_first_plan_fields(document, found)
@@ -32,48 +32,51 @@ def as_json(found: Plan) -> str:
 
 
 def as_text(found: Plan) -> str:
-    """One terminal screen, 100 columns wide."""
-    asked, choice = found.question, found.choice
+    """Formats the plan to fit one terminal screen that is 100 columns wide."""
+    question, choice = found.question, found.choice
     lines = [
-        f"{asked.rate_per_s:,.10g} records/s of {asked.record_bytes:,} bytes, "
-        f"{pluralize(asked.keys, 'key')}, {pluralize(asked.consumers, 'consumer')}, "
-        f"{asked.handler_ms:g} ms per record, {pluralize(found.sizing.shards, 'shard')}",
+        f"{question.rate_per_s:,.10g} records/s of {question.record_bytes:,} bytes, "
+        f"{pluralize(question.keys, 'key')}, {pluralize(question.consumers, 'consumer')}, "
+        f"{question.handler_ms:g} ms per record, {pluralize(found.sizing.shards, 'shard')}",
         "",
         f"{'latency':>48}{'catch-up':>10}{'USD per month':>41}",
         f"{'p50':>40}{'p99':>8}{'time':>10}" + " ".join(f"{mode:>13}" for mode in MODES),
-        *(_row(each, chosen=choice is not None and choice[0] is each) for each in found.options),
-        "",
-        _wrap(_recommendation(found)),
         *(
-            _wrap(f"Ruled out: {each.name} ({each.ruled_out[0]}).")
-            for each in found.options
-            if each.ruled_out
+            _format_row(option, chosen=choice is not None and choice[0] is option)
+            for option in found.options
         ),
         "",
-        *(_wrap(f"- {note}") for note in _notes(found)),
+        _wrap(_format_recommendation(found)),
+        *(
+            _wrap(f"Ruled out: {option.name} ({option.ruled_out[0]}).")
+            for option in found.options
+            if option.ruled_out
+        ),
+        "",
+        *(_wrap(f"- {note}") for note in _generate_notes(found)),
     ]
     return "\n".join(lines) + "\n"
 
 
-def _row(option: Option, *, chosen: bool) -> str:
+def _format_row(option: Option, *, chosen: bool) -> str:
     row = f"{'>' if chosen else ' '} {option.name:<30}"
-    for each in (option.p50_ms, option.p99_ms and option.p99_ms[1]):
-        row += f"{'–' if each is None else _time(each):>8}"
+    for latency_ms in (option.p50_ms, option.p99_ms and option.p99_ms[1]):
+        row += f"{'–' if latency_ms is None else _format_duration(latency_ms):>8}"
     if option.catch_up_minutes is not None:
-        row += f"{_time(option.catch_up_minutes * 60_000):>10}"
+        row += f"{_format_duration(option.catch_up_minutes * 60_000):>10}"
     else:
         row += f"{'never' if option.kind and option.cost else '–':>10}"
     for mode in MODES:
         cost = option.cost.get(mode)
-        known = "– " if cost is None else f"{cost.known_usd:,.2f}{'?' if cost.unknown else ' '}"
-        row += f" {known:>13}"
+        cost_text = "– " if cost is None else f"{cost.known_usd:,.2f}{'?' if cost.unknown else ' '}"
+        row += f" {cost_text:>13}"
     return row.rstrip()
 
 
-def _recommendation(found: Plan) -> str:
-    if found.choice is None:
+def _format_recommendation(plan: Plan) -> str:
+    if plan.choice is None:
         return "No option meets the requirements."
-    option, mode = found.choice
+    option, mode = plan.choice
     if option.kind is None:
         return (
             "Recommended: a Kinesis queue instead of shardlane. If order does not matter, the "
@@ -82,28 +85,31 @@ def _recommendation(found: Plan) -> str:
     return f"Recommended: {option.name}, in {mode} mode. Monthly cost: {option.cost[mode]}."
 
 
-def _notes(found: Plan) -> Iterator[str]:
-    asked = found.question
+def _generate_notes(plan: Plan) -> Iterator[str]:
+    question = plan.question
     yield (
         "Latency is simulated from arrival to the end of handling; p99 is the worst of "
-        f"{pluralize(asked.seeds, 'run')}."
+        f"{pluralize(question.seeds, 'run')}."
     )
-    yield f"Catch-up is the time to clear the backlog of a {asked.outage_minutes:,g}-minute outage."
-    if asked.outage_minutes > asked.retention_hours * 60:
+    yield (
+        "Catch-up is the time to clear the backlog of a "
+        f"{question.outage_minutes:,g}-minute outage."
+    )
+    if question.outage_minutes > question.retention_hours * 60:
         yield "That outage is longer than the retention period, so records would be lost."
-    if asked.machine_usd is None:
+    if question.machine_usd is None:
         yield "boto3 totals exclude compute. Set --machine-usd to make those options eligible."
-    yield f"Prices: {_price_source(found)}. A total marked ? omits items without a price."
-    if found.outside:
-        yield f"Extrapolated beyond the published measurement: {'; '.join(found.outside)}."
+    yield f"Prices: {_format_price_source(plan)}. A total marked ? omits items without a price."
+    if plan.outside:
+        yield f"Extrapolated beyond the published measurement: {'; '.join(plan.outside)}."
 
 
-def _price_source(found: Plan) -> str:
-    return f"{found.question.region}, {found.prices.as_of or 'no date'} ({found.prices.source})"
+def _format_price_source(plan: Plan) -> str:
+    return f"{plan.question.region}, {plan.prices.as_of or 'no date'} ({plan.prices.source})"
 
 
-def _time(milliseconds: float) -> str:
-    """``69 ms``, ``1.2 s``, ``18 min``, ``30 h``."""
+def _format_duration(milliseconds: float) -> str:
+    """Formats a duration, such as ``69 ms``, ``1.2 s``, ``18 min`` or ``30 h``."""
     if milliseconds < 100:
         return f"{milliseconds:.0f} ms"
     if milliseconds < 99_500:

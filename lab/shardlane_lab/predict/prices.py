@@ -98,7 +98,7 @@ class _Entry(BaseModel, extra="forbid"):
 
     @model_validator(mode="before")
     @classmethod
-    def _from_number(cls, value: Any) -> Any:
+    def _wrap_number(cls, value: Any) -> Any:
         return value if isinstance(value, dict) else {"usd": value}
 
 
@@ -111,16 +111,18 @@ class RegionPrices(BaseModel):
         return f"list prices as of {self.as_of}" if self.as_of else self.source
 
     def item(self, price_name: str, quantity: float) -> CostItem:
-        name, unit, per = ITEMS[price_name]
+        name, unit, units_per_price = ITEMS[price_name]
         entry = self.prices.get(price_name)
         if entry is None:
-            return CostItem(name, quantity, unit, None, per, None)
+            return CostItem(name, quantity, unit, None, units_per_price, None)
         price = Price(entry.usd, str(entry.as_of or self.as_of or ""), entry.source or self.source)
-        return CostItem(name, quantity, unit, quantity / per * entry.usd, per, price)
+        return CostItem(
+            name, quantity, unit, quantity / units_per_price * entry.usd, units_per_price, price
+        )
 
     def cost(self, quantities: Mapping[str, float]) -> Cost:
         """Prices ``quantities``, which are keyed by price name."""
-        return Cost(tuple(self.item(*each) for each in quantities.items()))
+        return Cost(tuple(self.item(*usage) for usage in quantities.items()))
 
 
 class _PriceTable(BaseModel):
@@ -132,8 +134,8 @@ def read_prices(region: str, path: Path | None = None) -> RegionPrices:
     are unknown. Raises ``InputError`` for an invalid file."""
     path = path or Path(str(files("shardlane_lab.predict") / "list_prices.toml"))
     regions = validated(_PriceTable, read_toml(path), path).regions
-    missing = RegionPrices(source=f"the price table has no Region {region!r}", prices={})
-    return regions.get(region, missing)
+    empty_prices = RegionPrices(source=f"the price table has no Region {region!r}", prices={})
+    return regions.get(region, empty_prices)
 
 
 def run_cost(experiment: Experiment, prices: RegionPrices) -> Cost:
@@ -142,16 +144,16 @@ def run_cost(experiment: Experiment, prices: RegionPrices) -> Cost:
     records, shards = experiment.record_count, experiment.shards
     record_bytes = max(100, experiment.load.record_bytes)
     kinds = [consumer.kind for _, consumer in experiment.labels()]
-    pushed, functions = (
-        sum(kind in some for kind in kinds) for some in (FAN_OUT_KINDS, MAPPING_KINDS)
+    fan_out_consumers, functions = (
+        sum(kind in category for kind in kinds) for category in (FAN_OUT_KINDS, MAPPING_KINDS)
     )
     invocations = functions * records
     hours = math.ceil(experiment.seconds / 3600)
     return prices.cost(
         {
             "put_units_per_million": records * math.ceil(record_bytes / PUT_UNIT_BYTES),
-            "efo_consumer_shard_hour": pushed * shards * hours,
-            "efo_retrieval_per_gb": pushed * records * record_bytes / GB,
+            "efo_consumer_shard_hour": fan_out_consumers * shards * hours,
+            "efo_retrieval_per_gb": fan_out_consumers * records * record_bytes / GB,
             "lambda_requests_per_million": invocations,
             "lambda_gb_second": invocations * (5 + experiment.load.handle_ms) / 1000 * 0.125,
         }

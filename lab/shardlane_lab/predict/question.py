@@ -9,7 +9,8 @@ from shardlane_lab.errors import LabError
 
 MAX_CONSUMERS = 50
 PACE_MS = 250.0
-"""Pollers are rarely throttled if their interval is this long for each poller on the shard."""
+"""The default polling interval per poller on the shard: four pollers each wait four times this
+long. At that pace, they are rarely throttled."""
 
 RANGES = {
     "rate_per_s": ("--rate", 0.001, 1_000_000),
@@ -32,8 +33,10 @@ RANGES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
-    """``shardlane-lab plan --help`` describes the fields. Raises ``LabError`` for a value that is
-    out of range."""
+    """A workload and its requirements. ``shardlane-lab plan --help`` describes the fields.
+
+    Raises ``LabError`` for a value that is out of range.
+    """
 
     rate_per_s: float
     record_bytes: int = 1024

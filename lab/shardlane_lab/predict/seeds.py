@@ -1,4 +1,4 @@
-"""Runs a published round on the model with many seeds."""
+"""Simulates a round of the published measurement with many random seeds."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ def round_inputs(name: str) -> tuple[ShardLoad, list[Reader]]:
 
 @contextmanager
 def seed_mapper(processes: int) -> Iterator[MapSeeds]:
-    """Yields a ``map`` whose results do not depend on the number of processes."""
+    """Yields a ``map`` function that spreads simulations over ``processes`` processes. The results
+    do not depend on the number of processes."""
     if processes == 1:
         yield map
         return
-    # Not fork, because the progress display runs a thread.
+    # Spawn the processes, because forking is unsafe while the progress display runs a thread.
     with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool:
         yield partial(pool.map, chunksize=5)

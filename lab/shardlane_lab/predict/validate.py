@@ -79,41 +79,42 @@ class Compared:
 def validate(
     seeds: int, on_progress: Callable[[float], None] = lambda _: None, map_seeds: MapSeeds = map
 ) -> list[Compared]:
-    """``on_progress`` is called with the completed fraction."""
+    """Simulates both rounds with each calibration and compares the results with the published
+    figures. ``on_progress`` is called with the completed fraction."""
     cells: list[Compared] = []
     pairs = [(name, calibration) for calibration in CALIBRATIONS for name in ("1", "2")]
-    for done, (name, calibration) in enumerate(pairs):
+    for pairs_done, (name, calibration) in enumerate(pairs):
         load, readers = round_inputs(name)
         runs = []
         simulate = partial(simulate_shard, load, readers, CALIBRATIONS[calibration])
         for run in map_seeds(simulate, range(seeds)):
             runs.append(run)
-            on_progress((done + len(runs) / seeds) / len(pairs))
-        cells += _cells(name, calibration, readers, runs)
+            on_progress((pairs_done + len(runs) / seeds) / len(pairs))
+        cells += _compare_round(name, calibration, readers, runs)
     return cells
 
 
-def _cells(
+def _compare_round(
     round_: str, calibration: str, readers: Sequence[Reader], runs: Sequence[ShardRun]
 ) -> Iterator[Compared]:
     published = published_round(round_)
     predicted = round_ == "2" and calibration == "H1"
     figures = [
-        *_latencies(readers, runs, published, predicted=predicted),
-        *_counts(runs, published, predicted=predicted),
+        *_collect_latencies(readers, runs, published, predicted=predicted),
+        *_collect_counts(runs, published, predicted=predicted),
     ]
-    for label, name, values, beside, allowed in figures:
-        ordered = sorted(values)
+    for label, name, values, published_range, allowed_range in figures:
+        sorted_values = sorted(values)
         yield Compared(
             round=round_,
             calibration=calibration,
             label=label,
             name=name,
-            median=median(ordered),
-            low=percentile(ordered, 5),
-            high=percentile(ordered, 95),
-            published=beside,
-            allowed=allowed,
+            median=median(sorted_values),
+            low=percentile(sorted_values, 5),
+            high=percentile(sorted_values, 95),
+            published=published_range,
+            allowed=allowed_range,
         )
 
 
@@ -121,7 +122,7 @@ _Figure = tuple[str, str, list[float], tuple[float, float], tuple[float, float] 
 """A label, a name, each run's value, the published range and the accepted range."""
 
 
-def _latencies(
+def _collect_latencies(
     readers: Sequence[Reader],
     runs: Sequence[ShardRun],
     published: PublishedRound,
@@ -130,7 +131,7 @@ def _latencies(
 ) -> Iterator[_Figure]:
     """Yields the latency figures. Readers of one kind are interchangeable in the model, so each
     published reader is compared with all of them. Three pollers thus triple the sample size."""
-    of_kind = {
+    latencies_by_kind = {
         kind: [
             distribution(run.latency_ms(reading).tolist())
             for run in runs
@@ -142,41 +143,55 @@ def _latencies(
     for reader in readers:
         for name, attribute in STATISTICS.items():
             target = published.arrival_to_receive[reader.label][name]
-            share = BOUNDS[reader.kind].get(name)
+            tolerance = BOUNDS[reader.kind].get(name)
             if reader.kind == "boto3-get-records" and not predicted:
-                share = None
-            allowed = None if share is None else (target * (1 - share), target * (1 + share))
-            values = [float(getattr(each, attribute)) for each in of_kind[reader.kind]]
-            yield reader.label, name, values, (target, target), allowed
+                tolerance = None
+            allowed_range = (
+                None if tolerance is None else (target * (1 - tolerance), target * (1 + tolerance))
+            )
+            values = [
+                float(getattr(latency, attribute)) for latency in latencies_by_kind[reader.kind]
+            ]
+            yield reader.label, name, values, (target, target), allowed_range
 
 
-def _counts(
+def _collect_counts(
     runs: Sequence[ShardRun], published: PublishedRound, *, predicted: bool
 ) -> Iterator[_Figure]:
     ranges = published.per_minute
 
-    def a_minute(name: str) -> list[float]:
+    def count_per_minute(name: str) -> list[float]:
         return [
             sum(run.per_minute(getattr(reading, name)) for reading in run.readings) for run in runs
         ]
 
-    throttled = ranges["ReadProvisionedThroughputExceeded_sum"]
-    allowed = throttled if predicted else None
-    yield "all readers", "throttles/min", a_minute("refused_ms"), throttled, allowed
-    surfaced = float(sum(published.surfaced_throttles.values()))
-    allowed = (surfaced / SURFACED_FACTOR, surfaced * SURFACED_FACTOR) if predicted else None
-    values = [float(sum(len(each.surfaced_ms) for each in run.readings)) for run in runs]
-    yield "pollers", "surfaced", values, (surfaced, surfaced), allowed
-    successes = ranges["GetRecords.Success_sum"]
-    yield "all readers", "successes/min", a_minute("answered_ms"), successes, None
+    throttle_range = ranges["ReadProvisionedThroughputExceeded_sum"]
+    allowed_range = throttle_range if predicted else None
+    yield (
+        "all readers",
+        "throttles/min",
+        count_per_minute("refused_ms"),
+        throttle_range,
+        allowed_range,
+    )
+    surfaced_errors = float(sum(published.surfaced_throttles.values()))
+    allowed_range = (
+        (surfaced_errors / SURFACED_FACTOR, surfaced_errors * SURFACED_FACTOR)
+        if predicted
+        else None
+    )
+    values = [float(sum(len(reading.surfaced_ms) for reading in run.readings)) for run in runs]
+    yield "pollers", "surfaced", values, (surfaced_errors, surfaced_errors), allowed_range
+    success_range = ranges["GetRecords.Success_sum"]
+    yield "all readers", "successes/min", count_per_minute("answered_ms"), success_range, None
     ages = [
         float(reading.iterator_age_ms.mean())
         for run in runs
         for reading in run.readings
         if reading.reader.kind == "lambda-standard"
     ]
-    beside = ranges["IteratorAge_average_standard_ms"]
-    yield "lambda-standard", "iterator age", ages, beside, None
+    age_range = ranges["IteratorAge_average_standard_ms"]
+    yield "lambda-standard", "iterator age", ages, age_range, None
 
 
 # --- output -----------------------------------------------------------------------------------
@@ -189,12 +204,14 @@ _NAMES = {"surfaced": "throttling errors", "iterator age": "iterator age (ms)"} 
 
 
 def as_json(cells: Sequence[Compared], seeds: int, scores: Sequence[Mapping[str, Any]]) -> str:
-    failed = [cell for cell in cells if not cell.holds]
+    failures = [cell for cell in cells if not cell.holds]
     document = {
         "seeds": seeds,
-        "holds": not failed,
+        "holds": not failures,
         "gated": sum(cell.allowed is not None for cell in cells),
-        "failed": [f"{each.round}/{each.calibration}/{each.label}/{each.name}" for each in failed],
+        "failed": [
+            f"{cell.round}/{cell.calibration}/{cell.label}/{cell.name}" for cell in failures
+        ],
         "cells": [asdict(cell) | {"ratio": cell.ratio, "holds": cell.holds} for cell in cells],
         "calibration": scores,
         "not_gated": NOT_GATED,
@@ -210,31 +227,36 @@ def as_text(cells: Sequence[Compared], seeds: int) -> str:
         lines += [
             f"{_ROUNDS[round_]} with {calibration}: {_BACKOFFS[calibration]}",
             f"{'published':>49}{'simulated':>10}{'p5–p95':>14}{'ratio':>7}  accepted range",
-            *map(_row, group),
+            *map(_format_row, group),
             "",
         ]
-    lines += ["Why some rows are not checked:", *(f"  {each}" for each in NOT_GATED), ""]
+    lines += ["Why some rows are not checked:", *(f"  {reason}" for reason in NOT_GATED), ""]
     checks = sum(cell.allowed is not None for cell in cells)
-    failed = [
+    failures = [
         f"  round {cell.round} {cell.calibration}: {cell.label} {_NAMES.get(cell.name, cell.name)}"
         for cell in cells
         if not cell.holds
     ]
     verdict = (
-        f"{len(failed)} of {checks} checks failed:" if failed else f"All {checks} checks passed."
+        f"{len(failures)} of {checks} checks failed:"
+        if failures
+        else f"All {checks} checks passed."
     )
-    return "\n".join([*lines, verdict, *failed, ""])
+    return "\n".join([*lines, verdict, *failures, ""])
 
 
-def _row(cell: Compared) -> str:
+def _format_row(cell: Compared) -> str:
     ratio = "" if cell.ratio is None else f"{cell.ratio:.2f}"
-    accepted = f"{_range(cell.allowed)} {'ok' if cell.holds else 'FAIL'}" if cell.allowed else ""
+    verdict = (
+        f"{_format_range(cell.allowed)} {'ok' if cell.holds else 'FAIL'}" if cell.allowed else ""
+    )
     return (
-        f"  {cell.label:<20}{_NAMES.get(cell.name, cell.name):<17}{_range(cell.published):>10}"
-        f"{cell.median:>10,.0f}{_range((cell.low, cell.high)):>14}{ratio:>7}  {accepted}"
+        f"  {cell.label:<20}{_NAMES.get(cell.name, cell.name):<17}"
+        f"{_format_range(cell.published):>10}"
+        f"{cell.median:>10,.0f}{_format_range((cell.low, cell.high)):>14}{ratio:>7}  {verdict}"
     ).rstrip()
 
 
-def _range(values: tuple[float, float]) -> str:
+def _format_range(values: tuple[float, float]) -> str:
     low, high = (f"{value:,.0f}" for value in values)
     return low if low == high else f"{low}–{high}"
