@@ -24,10 +24,10 @@ def read_figures(folders: Sequence[Path]) -> tuple[list[RunFigures], PoisonFigur
         raise ValueError("a report requires at least one run folder")
     comparisons = [folder for folder in folders if holds_poison(folder)]
     if len(comparisons) > 1:
-        named = ", ".join(map(str, comparisons))
-        raise ValueError(f"a report can include only one poison comparison, got {named}")
+        folder_names = ", ".join(map(str, comparisons))
+        raise ValueError(f"a report can include only one poison comparison, got {folder_names}")
     poison = read_poison(comparisons[0]) if comparisons else None
-    return [figures(read_run(each)) for each in folders if each not in comparisons], poison
+    return [figures(read_run(folder)) for folder in folders if folder not in comparisons], poison
 
 
 def write_page(out: Path, runs: Sequence[RunFigures], poison: PoisonFigures | None = None) -> None:

@@ -84,8 +84,9 @@ class MinuteFigures:
     name: str
     values: tuple[float | None, ...]
     comparable: Mapping[int, float]
-    """The values that can be compared with the published range, by minute. These are the full
-    minutes or, if there is none, the averages and the counts that ``minute_scale`` can scale."""
+    """The values that can be compared with the published range, by minute. Only full minutes are
+    included. If the run has none, this holds its averages as they are, or its counts if
+    ``minute_scale`` can scale them to one minute."""
     mean: Figure
     """The mean of ``comparable``, compared with the middle of the published range."""
     published: Range | None
@@ -123,7 +124,7 @@ class RunFigures:
     send_to_arrival: Statistics
     first_send_to_arrival: Figure
     minutes: tuple[MinuteFigures, ...]
-    """Empty if the run has no metrics."""
+    """The per-minute figures of each metric. It is empty if the run has no metrics."""
     whole_minutes: int
     subscriptions: tuple[SubscriptionFigures, ...]
     gauges: tuple[GaugeFigures, ...]
@@ -153,27 +154,43 @@ def figures(run: Run) -> RunFigures:
     round_ = published_round(record.published_round) if record.published_round else None
     published = round_ or PublishedRound()
     deliveries: defaultdict[str, list[Sample]] = defaultdict(list)
-    for sample in sorted(run.samples, key=lambda each: each.recv_ms):
+    for sample in sorted(run.samples, key=lambda sample: sample.recv_ms):
         deliveries[sample.label].append(sample)
-    samples = {each.label: first_deliveries(deliveries[each.label]) for each in record.consumers}
-    looks = _looks(run)
+    samples = {
+        consumer.label: first_deliveries(deliveries[consumer.label])
+        for consumer in record.consumers
+    }
+    gauges_by_label = _group_gauges(run)
     return RunFigures(
         record=record,
         published=round_,
         consumers=tuple(
-            _consumer(record, each, samples[each.label], len(deliveries[each.label]), published)
-            for each in record.consumers
+            _summarize_consumer(
+                record,
+                consumer,
+                samples[consumer.label],
+                len(deliveries[consumer.label]),
+                published,
+            )
+            for consumer in record.consumers
         ),
-        by_kind=_by_kind(record, samples),
-        shards=len({each.shard_id for received in samples.values() for each in received} - {None}),
-        **_sending(record, samples, published),
-        minutes=tuple(_minutes(run, published)) if run.statistics else (),
+        by_kind=_pool_by_kind(record, samples),
+        shards=len(
+            {sample.shard_id for label_samples in samples.values() for sample in label_samples}
+            - {None}
+        ),
+        **_summarize_sends(record, samples, published),
+        minutes=tuple(_summarize_minutes(run, published)) if run.statistics else (),
         whole_minutes=len(full_minutes(run)),
-        subscriptions=tuple(_subscriptions(run, published)) if run.statistics else (),
-        gauges=tuple(_gauges(label, gauges) for label, gauges in looks.items()),
-        strangers={label: len(each) for label, each in deliveries.items() if label not in samples},
+        subscriptions=tuple(_summarize_subscriptions(run, published)) if run.statistics else (),
+        gauges=tuple(_summarize_gauges(label, gauges) for label, gauges in gauges_by_label.items()),
+        strangers={
+            label: len(label_samples)
+            for label, label_samples in deliveries.items()
+            if label not in samples
+        },
         samples=samples,
-        looks=looks,
+        looks=gauges_by_label,
         source=run,
     )
 
@@ -187,13 +204,16 @@ def beside(
 ) -> Figure:
     """Pairs a value with the published one. ``comparable`` is False for a count from a run of a
     different duration."""
-    known = value is not None and published and comparable
-    ratio = value / published if known else None  # type: ignore[operator]
+    has_ratio = value is not None and published and comparable
+    ratio = value / published if has_ratio else None  # type: ignore[operator]
     return Figure(value, None if value is None else basis, published, ratio, comparable)
 
 
 def basis_of(record: RunRecord, *, drawn: bool = False) -> Basis:
-    """``drawn`` is whether the local service draws this delay from the published distribution."""
+    """Returns where a figure of this run comes from, such as measurement or prediction.
+
+    ``drawn`` is whether the local service samples the delay from the published distribution.
+    """
     if record.target == "aws":
         return "measured"
     if record.environment.get("delays") != "measured":
@@ -204,134 +224,141 @@ def basis_of(record: RunRecord, *, drawn: bool = False) -> Basis:
 def first_deliveries(deliveries: Iterable[Sample]) -> tuple[Sample, ...]:
     """Returns the first delivery of each stream record, identified by shard and sequence number.
     Older runs have no sequence numbers, so their records are identified by ``seq`` and arrival."""
-    first: dict[object, Sample] = {}
-    for each in deliveries:
-        number = each.sequence_number
-        named = (each.seq, each.arrival_ms) if number is None else (each.shard_id, number)
-        first.setdefault(named, each)
-    return tuple(first.values())
+    first_by_id: dict[object, Sample] = {}
+    for sample in deliveries:
+        number = sample.sequence_number
+        record_id = (sample.seq, sample.arrival_ms) if number is None else (sample.shard_id, number)
+        first_by_id.setdefault(record_id, sample)
+    return tuple(first_by_id.values())
 
 
 # --- consumers --------------------------------------------------------------------------------
 
 
-def _consumer(
+def _summarize_consumer(
     record: RunRecord,
     consumer: ConsumerRecord,
     samples: Sequence[Sample],
     deliveries: int,
     published: PublishedRound,
 ) -> ConsumerFigures:
-    label, mechanism = consumer.label, basis_of(record)
-    seqs = {each.seq for each in samples}
-    alike = record.complete and abs(record.seconds - published.seconds) < 0.01 * published.seconds
+    label, basis = consumer.label, basis_of(record)
+    seqs = {sample.seq for sample in samples}
+    same_duration = (
+        record.complete and abs(record.seconds - published.seconds) < 0.01 * published.seconds
+    )
 
-    def count(value: float, other: float | None) -> Figure:
-        return beside(value, mechanism, other, comparable=alike)
+    def compare(value: float, published_value: float | None) -> Figure:
+        return beside(value, basis, published_value, comparable=same_duration)
 
-    sizes = Counter(each.batch for each in samples)
+    sizes = Counter(sample.batch for sample in samples)
     shares = published.records_in_batches_of.get(label, {})
     median = published.send_to_receive_p50.get(label)
-    firsts = [each.send_to_receive_ms for each in samples if each.seq == 0]
+    first_record_ms = [sample.send_to_receive_ms for sample in samples if sample.seq == 0]
     return ConsumerFigures(
         label=label,
         kind=consumer.kind,
-        received=count(len(samples), published.records),
-        # A put can be stored although it failed for the producer, so more can arrive than were
-        # sent.
-        missing=count(max(0, record.sent - len(seqs)), published.missing),
-        duplicates=count(deliveries - len(samples), published.duplicates),
+        received=compare(len(samples), published.records),
+        # More records can arrive than were sent, because a put that failed may still be stored.
+        missing=compare(max(0, record.sent - len(seqs)), published.missing),
+        duplicates=compare(deliveries - len(samples), published.duplicates),
         sent_twice=len(samples) - len(seqs),
-        surfaced_throttles=count(
+        surfaced_throttles=compare(
             consumer.surfaced_throttles, published.surfaced_throttles.get(label)
         )
         if consumer.kind == "boto3-get-records"
         else None,
-        latency=_statistics(
+        latency=_compute_statistics(
             record,
             consumer.kind,
-            [each.arrival_to_receive_ms for each in samples],
+            [sample.arrival_to_receive_ms for sample in samples],
             published.arrival_to_receive.get(label, {}),
-            redriven=[each.arrival_to_receive_ms for each in samples if each.redriven],
+            redriven=[sample.arrival_to_receive_ms for sample in samples if sample.redriven],
         ),
-        send_to_receive=_statistics(
+        send_to_receive=_compute_statistics(
             record,
             consumer.kind,
-            [each.send_to_receive_ms for each in samples if each.seq],
+            [sample.send_to_receive_ms for sample in samples if sample.seq],
             {} if median is None else {"p50": median},
-            redriven=[each.send_to_receive_ms for each in samples if each.seq and each.redriven],
+            redriven=[
+                sample.send_to_receive_ms for sample in samples if sample.seq and sample.redriven
+            ],
         ),
-        first_send_to_receive_ms=min(firsts, default=None),
+        first_send_to_receive_ms=min(first_record_ms, default=None),
         batches={
             size: beside(
                 records / len(samples),
-                mechanism,
+                basis,
                 shares[size] / published.records if size in shares and published.records else None,
             )
             for size, records in sorted(sizes.items())
         },
-        largest_batch=beside(
-            max(sizes, default=None), mechanism, published.largest_batch.get(label)
-        ),
+        largest_batch=beside(max(sizes, default=None), basis, published.largest_batch.get(label)),
     )
 
 
-def _statistics(
+def _compute_statistics(
     record: RunRecord,
     kind: Kind | None,
     values: Iterable[float],
     published: Mapping[str, float],
     redriven: Iterable[float] = (),
 ) -> Statistics:
-    """A ``kind`` of None means that the values are the times from send to arrival. ``redriven``
-    repeats the values that include time in the parking lot, which no distribution supplies."""
-    found = distribution(values)
+    """Computes the latency statistics of ``values`` and pairs them with the published ones.
+
+    A ``kind`` of None means that the values are the times from send to arrival. ``redriven`` lists
+    the values that include time in the parking lot. A statistic that reaches those values is not
+    marked as calibrated, because that time is not sampled from a published distribution.
+    """
+    latency = distribution(values)
     shortest_redriven = min(redriven, default=math.inf)
 
-    def figure(name: str) -> Figure:
-        value = None if found is None else value_of(found, name)
+    def build_figure(name: str) -> Figure:
+        value = None if latency is None else value_of(latency, name)
         is_rare_wait = kind == "lambda-standard" and name in ("p99", "max")
         includes_parking = value is not None and value >= shortest_redriven
-        drawn = (kind is None or kind in FAN_OUT or is_rare_wait) and not includes_parking
-        return beside(value, basis_of(record, drawn=drawn), published.get(name))
+        is_calibrated = (kind is None or kind in FAN_OUT or is_rare_wait) and not includes_parking
+        return beside(value, basis_of(record, drawn=is_calibrated), published.get(name))
 
-    return {name: figure(name) for name in STATISTICS}
+    return {name: build_figure(name) for name in STATISTICS}
 
 
 def value_of(found: Distribution, name: str) -> float:
     return float(getattr(found, {"max": "maximum", "min": "minimum"}.get(name, name)))
 
 
-def _by_kind(
+def _pool_by_kind(
     record: RunRecord, samples: Mapping[str, Sequence[Sample]]
 ) -> Mapping[Kind, Distribution]:
     latencies: defaultdict[Kind, list[float]] = defaultdict(list)
     for consumer in record.consumers:
-        latencies[consumer.kind] += [e.arrival_to_receive_ms for e in samples[consumer.label]]
-    found = {kind: distribution(values) for kind, values in latencies.items()}
-    return {kind: each for kind, each in found.items() if each is not None}
+        latencies[consumer.kind] += [
+            sample.arrival_to_receive_ms for sample in samples[consumer.label]
+        ]
+    distributions = {kind: distribution(values) for kind, values in latencies.items()}
+    return {kind: latency for kind, latency in distributions.items() if latency is not None}
 
 
-def _sending(
+def _summarize_sends(
     record: RunRecord, samples: Mapping[str, Sequence[Sample]], published: PublishedRound
 ) -> dict[str, Any]:
     """Computes the time from send to arrival, counting each record once. Connection setup is not
     modeled, so outside AWS the first record's time describes only this machine."""
-    ways = {
-        (each.seq, each.arrival_ms): each.send_to_arrival_ms
-        for received in samples.values()
-        for each in received
+    delays_ms = {
+        (sample.seq, sample.arrival_ms): sample.send_to_arrival_ms
+        for deliveries in samples.values()
+        for sample in deliveries
     }
     on_aws = record.target == "aws"
-    first = min((way for (seq, _), way in ways.items() if seq == 0), default=None)
-    later = [way for (seq, _), way in ways.items() if seq]
-    other = published.send_to_arrival
+    first_ms = min((delay_ms for (seq, _), delay_ms in delays_ms.items() if seq == 0), default=None)
+    later_ms = [delay_ms for (seq, _), delay_ms in delays_ms.items() if seq]
+    published_delays = published.send_to_arrival
     return {
-        "send_to_arrival": _statistics(record, None, later, other),
+        "send_to_arrival": _compute_statistics(record, None, later_ms, published_delays),
         "first_send_to_arrival": beside(
-            first,
+            first_ms,
             "measured" if on_aws else "local",
-            other.get("first_record"),
+            published_delays.get("first_record"),
             comparable=on_aws,
         ),
     }
@@ -343,12 +370,12 @@ def _sending(
 def lasted_s(run: Run) -> float:
     """Returns the run's duration. A run that was stopped ends with its last sample."""
     seconds = run.record.seconds
-    return seconds if run.record.complete else min(seconds, _last_receipt_s(run))
+    return seconds if run.record.complete else min(seconds, _find_last_receipt_s(run))
 
 
-def _last_receipt_s(run: Run) -> float:
+def _find_last_receipt_s(run: Run) -> float:
     start_ms = service_start_ms(run)
-    # On AWS, the receive times are on several clocks, so the arrival stands in for them.
+    # On AWS, use arrival times, because the receive times come from several different clocks.
     on_aws = run.record.target == "aws"
     times_ms = (sample.arrival_ms if on_aws else sample.recv_ms for sample in run.samples)
     return (max(times_ms, default=start_ms) - start_ms) / 1000
@@ -376,35 +403,39 @@ def minute_scale(run: Run) -> float:
     """The factor that scales the counts of a run shorter than a minute to one minute. Counts
     from AWS are never scaled, because the mappings also read before and after the run."""
     # Consumers keep reading after the last send, and the first minute includes those reads.
-    read_s = max(lasted_s(run), _last_receipt_s(run))
+    read_s = max(lasted_s(run), _find_last_receipt_s(run))
     return 60 / read_s if 0 < read_s < 60 and run.record.target != "aws" else 1.0
 
 
-def _minutes(run: Run, published: PublishedRound) -> Iterable[MinuteFigures]:
+def _summarize_minutes(run: Run, published: PublishedRound) -> Iterable[MinuteFigures]:
     """Yields the per-minute figures from the stream's and the functions' CloudWatch metrics."""
     record = run.record
     stream = dimensions(StreamName=record.stream)
-    full = full_minutes(run)
-    count = max(1, full.stop, 1 + max(row.minute for row in run.statistics))
-    counted = full if record.target == "aws" else full or range(1)
+    whole_minutes = full_minutes(run)
+    count = max(1, whole_minutes.stop, 1 + max(row.minute for row in run.statistics))
+    counted_minutes = whole_minutes if record.target == "aws" else whole_minutes or range(1)
     for name, metric in (
         (THROTTLED, "ReadProvisionedThroughputExceeded"),
         ("Successful GetRecords", "GetRecords.Success"),
     ):
         rows = by_minute(run, metric, stream)
         values = [rows[minute].sum if minute in rows else 0.0 for minute in range(count)]
-        other = published.per_minute.get(f"{metric}_sum")
-        yield _over_minutes(name, values, counted, basis_of(record), other, minute_scale(run))
+        published_range = published.per_minute.get(f"{metric}_sum")
+        yield _summarize_metric(
+            name, values, counted_minutes, basis_of(record), published_range, minute_scale(run)
+        )
     for consumer in record.consumers:
         if consumer.function:
             rows = by_minute(run, "IteratorAge", dimensions(FunctionName=consumer.function))
             ages = [rows[minute].average if minute in rows else None for minute in range(count)]
             kind = consumer.kind
-            short = kind.removeprefix("lambda-")
-            other = published.per_minute.get(f"IteratorAge_average_{short}_ms")
+            mapping_type = kind.removeprefix("lambda-")
+            published_range = published.per_minute.get(f"IteratorAge_average_{mapping_type}_ms")
             basis = basis_of(record, drawn=kind in FAN_OUT)
             name = f"IteratorAge {consumer.label}, ms"
-            yield _over_minutes(name, ages, counted or range(count), basis, other, 1.0)
+            yield _summarize_metric(
+                name, ages, counted_minutes or range(count), basis, published_range, 1.0
+            )
 
 
 def by_minute(run: Run, name: str, where: Dimensions) -> dict[int, MinuteStatistic]:
@@ -412,7 +443,7 @@ def by_minute(run: Run, name: str, where: Dimensions) -> dict[int, MinuteStatist
     return {row.minute: row for row in rows}
 
 
-def _over_minutes(
+def _summarize_metric(
     name: str,
     values: Sequence[float | None],
     minutes: range,
@@ -420,39 +451,41 @@ def _over_minutes(
     published: Range | None,
     scale: float,
 ) -> MinuteFigures:
-    comparable = {
+    comparable_values = {
         minute: value * scale for minute in minutes if (value := values[minute]) is not None
     }
-    mean = sum(comparable.values()) / len(comparable) if comparable else None
+    mean = sum(comparable_values.values()) / len(comparable_values) if comparable_values else None
     middle = None if published is None else sum(published) / 2
     return MinuteFigures(
         name=name,
         values=tuple(values),
-        comparable=comparable,
+        comparable=comparable_values,
         mean=beside(mean, basis, middle),
         published=published,
     )
 
 
-def _subscriptions(run: Run, published: PublishedRound) -> Iterable[SubscriptionFigures]:
+def _summarize_subscriptions(run: Run, published: PublishedRound) -> Iterable[SubscriptionFigures]:
     """Yields the figures of each enhanced fan-out consumer."""
-    mechanism = basis_of(run.record)
+    basis = basis_of(run.record)
     for consumer in run.record.consumers:
         if consumer.efo_consumer is None:
             continue
-        where = dimensions(StreamName=run.record.stream, ConsumerName=consumer.efo_consumer)
-        successes = by_minute(run, "SubscribeToShard.Success", where)
-        refusals = by_minute(run, "SubscribeToShard.RateExceeded", where)
-        behind = by_minute(run, "SubscribeToShardEvent.MillisBehindLatest", where)
+        metric_dimensions = dimensions(
+            StreamName=run.record.stream, ConsumerName=consumer.efo_consumer
+        )
+        successes = by_minute(run, "SubscribeToShard.Success", metric_dimensions)
+        refusals = by_minute(run, "SubscribeToShard.RateExceeded", metric_dimensions)
+        lag_rows = by_minute(run, "SubscribeToShardEvent.MillisBehindLatest", metric_dimensions)
         yield SubscriptionFigures(
             label=consumer.label,
             successes={minute: row.sum for minute, row in successes.items() if row.sum},
             refused=beside(
-                sum(row.sum for row in refusals.values()), mechanism, published.subscribe_refusals
+                sum(row.sum for row in refusals.values()), basis, published.subscribe_refusals
             ),
             behind_ms=beside(
-                max((row.maximum for row in behind.values()), default=None),
-                mechanism,
+                max((row.maximum for row in lag_rows.values()), default=None),
+                basis,
                 published.behind_latest_max_ms,
             ),
         )
@@ -461,21 +494,23 @@ def _subscriptions(run: Run, published: PublishedRound) -> Iterable[Subscription
 # --- long-running consumers -------------------------------------------------------------------
 
 
-def _looks(run: Run) -> dict[str, list[Gauge]]:
-    found: dict[str, list[Gauge]] = {consumer.label: [] for consumer in run.record.consumers}
-    for gauge in sorted(run.gauges, key=lambda each: each.at_ms):
-        if gauge.label in found:
-            found[gauge.label].append(gauge)
-    return {label: gauges for label, gauges in found.items() if gauges}
+def _group_gauges(run: Run) -> dict[str, list[Gauge]]:
+    gauges_by_label: dict[str, list[Gauge]] = {
+        consumer.label: [] for consumer in run.record.consumers
+    }
+    for gauge in sorted(run.gauges, key=lambda gauge: gauge.at_ms):
+        if gauge.label in gauges_by_label:
+            gauges_by_label[gauge.label].append(gauge)
+    return {label: gauges for label, gauges in gauges_by_label.items() if gauges}
 
 
-def _gauges(label: str, looks: Sequence[Gauge]) -> GaugeFigures:
-    lag_ms = distribution(each.lag_ms for each in looks)
+def _summarize_gauges(label: str, gauges: Sequence[Gauge]) -> GaugeFigures:
+    lag_ms = distribution(gauge.lag_ms for gauge in gauges)
     assert lag_ms is not None
     return GaugeFigures(
         label=label,
-        channel_depth_max=max(each.channel_depth for each in looks),
+        channel_depth_max=max(gauge.channel_depth for gauge in gauges),
         lag_ms=lag_ms,
-        unsettled_max=max(each.unsettled for each in looks),
-        keys_aside_max=max(each.keys_aside for each in looks),
+        unsettled_max=max(gauge.unsettled for gauge in gauges),
+        keys_aside_max=max(gauge.keys_aside for gauge in gauges),
     )

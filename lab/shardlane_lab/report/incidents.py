@@ -23,7 +23,7 @@ from shardlane_lab.report.tables import Group, Row, Table, cells
 from shardlane_lab.report.words import count_text
 
 Results = dict[str, dict[str, IncidentResult]]
-"""By incident name, then by consumer."""
+"""The results, keyed by incident name and then by consumer."""
 SinkResults = dict[str, dict[str, SinkResult]]
 LargeResults = dict[str, dict[str, LargeResult]]
 
@@ -31,9 +31,9 @@ LargeResults = dict[str, dict[str, LargeResult]]
 def incident_table(incidents: Mapping[str, Incident], results: Results) -> Table:
     groups = [
         Group(
-            f"{_title(incident)}; fixed after {_duration(incident.fixed_s)}",
+            f"{_format_title(incident)}; fixed after {_format_duration(incident.fixed_s)}",
             f"{name}, {incident.records_per_s} records/s",
-            [_row(label, result) for label, result in results[name].items()],
+            [_build_incident_row(label, result) for label, result in results[name].items()],
         )
         for name, incident in incidents.items()
     ]
@@ -55,9 +55,9 @@ def incident_table(incidents: Mapping[str, Incident], results: Results) -> Table
 def sink_table(incidents: Mapping[str, SinkIncident], results: SinkResults) -> Table:
     groups = [
         Group(
-            _title(incident),
+            _format_title(incident),
             f"{name}, {incident.records_per_s} records/s",
-            [_sink_row(label, result) for label, result in results[name].items()],
+            [_build_sink_row(label, result) for label, result in results[name].items()],
         )
         for name, incident in incidents.items()
     ]
@@ -69,17 +69,17 @@ def sink_table(incidents: Mapping[str, SinkIncident], results: SinkResults) -> T
             *("sent per record", "duplicates", "out of order"),
         ),
         groups=groups,
-        note=f"Overdue records have waited for more than {_duration(OVERDUE_S)} when the run ends. "
-        "Waits do not include the keys of a dead tenant.",
+        note=f"Overdue records have waited for more than {_format_duration(OVERDUE_S)} when the "
+        "run ends. Waits do not include the keys of a dead tenant.",
     )
 
 
 def large_table(incidents: Mapping[str, LargeIncident], results: LargeResults) -> Table:
     groups = [
         Group(
-            f"{_title(incident)}; fixed after {_duration(incident.fault_s)}",
+            f"{_format_title(incident)}; fixed after {_format_duration(incident.fault_s)}",
             f"{name}, {RECORDS_PER_SHARD_AND_S} records/s per shard",
-            [_large_row(label, result) for label, result in results[name].items()],
+            [_build_large_row(label, result) for label, result in results[name].items()],
         )
         for name, incident in incidents.items()
     ]
@@ -107,7 +107,7 @@ def write_incidents(
     return path
 
 
-def _title(incident: Incident | SinkIncident | LargeIncident) -> str:
+def _format_title(incident: Incident | SinkIncident | LargeIncident) -> str:
     parts = [incident.title]
     if incident.shards > 1:
         parts.append(f"{incident.shards} shards")
@@ -119,43 +119,45 @@ def _title(incident: Incident | SinkIncident | LargeIncident) -> str:
     return "; ".join(parts)
 
 
-def _row(label: str, result: IncidentResult) -> Row:
-    wait = "n/a" if result.healthy_wait_s is None else _duration(result.healthy_wait_s)
+def _build_incident_row(label: str, result: IncidentResult) -> Row:
+    wait = "n/a" if result.healthy_wait_s is None else _format_duration(result.healthy_wait_s)
     if result.recovery_s is None:
         wait, recovery = wait if wait == "n/a" else f"≥ {wait}", "blocked"
     else:
-        recovery = _duration(result.recovery_s)
+        recovery = _format_duration(result.recovery_s)
     counts = (result.max_parked_keys, result.discarded, result.duplicates, result.out_of_order)
-    return cells(label, wait, _percent(result.delayed_share), recovery, *map(count_text, counts))
+    return cells(
+        label, wait, _format_percent(result.delayed_share), recovery, *map(count_text, counts)
+    )
 
 
-def _large_row(label: str, result: LargeResult) -> Row:
+def _build_large_row(label: str, result: LargeResult) -> Row:
     return cells(
         label,
         f"over {MAX_CATCH_UP_S} s" if result.catch_up_s is None else f"{result.catch_up_s} s",
-        _percent(result.delayed_share),
+        _format_percent(result.delayed_share),
         *map(count_text, (result.max_parked_keys, result.max_retries_used, result.lost)),
         *map(count_text, (result.duplicates, result.out_of_order)),
     )
 
 
-def _sink_row(label: str, result: SinkResult) -> Row:
+def _build_sink_row(label: str, result: SinkResult) -> Row:
     return cells(
         label,
-        f"{'≥ ' if result.overdue else ''}{_duration(result.longest_wait_s)}",
+        f"{'≥ ' if result.overdue else ''}{_format_duration(result.longest_wait_s)}",
         *map(count_text, (result.overdue, result.max_parked_keys)),
         f"{result.sent / result.records:.1f}",
         *map(count_text, (result.duplicates, result.out_of_order)),
     )
 
 
-def _percent(share: float | None) -> str:
+def _format_percent(share: float | None) -> str:
     if share is None:
         return "n/a"
     return "< 0.1%" if 0 < share < 0.001 else f"{share:.{1 if 0 < share < 0.1 else 0}%}"
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     if seconds >= 180:
         return f"{seconds / 60:.0f} min"
     return f"{seconds:.{1 if seconds < 10 else 0}f} s"

@@ -88,142 +88,160 @@ def page_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = None)
         tables=all_tables(runs),
         mark_note=MARK_NOTE,
         notes=[notes(run) for run in runs],
-        strokes={label: each for run in runs for label, each in _strokes(run).items()},
-        plots=_plots(runs),
-        set_up=[_set_up(run) for run in runs],
-        poison=None if poison is None else _poison(poison),
+        strokes={label: stroke for run in runs for label, stroke in _assign_strokes(run).items()},
+        plots=_draw_plots(runs),
+        set_up=[_describe_setup(run) for run in runs],
+        poison=None if poison is None else _build_poison_context(poison),
     )
 
 
-def _strokes(run: RunFigures) -> Mapping[str, Stroke]:
+def _assign_strokes(run: RunFigures) -> Mapping[str, Stroke]:
     return strokes(run.record.consumers)
 
 
-def _poison(figures: PoisonFigures) -> Mapping[str, Any]:
+def _build_poison_context(figures: PoisonFigures) -> Mapping[str, Any]:
     return {
         "finding": poison_finding(figures),
         "conditions": f"{poison_harm(figures)} {poison_conditions(figures)}",
         "others": f"{figures.setting.keys - 1:,}",
         "dots": (SERIES[0].variable, ALARM.variable),
         "panels": [
-            Panel(NAMES[each.policy], each.caption, poison_plot(figures, each))
-            for each in figures.policies[1:]
+            Panel(NAMES[result.policy], result.caption, poison_plot(figures, result))
+            for result in figures.policies[1:]
         ],
         "table": poison_table(figures),
     }
 
 
-def _plots(runs: Sequence[RunFigures]) -> Mapping[str, Sequence[Sequence[Panel]]]:
+def _draw_plots(runs: Sequence[RunFigures]) -> Mapping[str, Sequence[Sequence[Panel]]]:
     """Returns the panels by section and then by run, omitting empty sections."""
-    span = latency_span(_latencies(runs))
-    drawn = {
-        "distribution": lambda run, name: _distribution(run, span, name),
-        "time": lambda run, name: _over_time(run, span, name),
-        "batches": _batches,
-        "minutes": lambda run, name: _reads(run, runs, name),
-        "gauges": _gauges,
+    span = latency_span(_collect_latencies(runs))
+    draw_functions = {
+        "distribution": lambda run, name: _draw_distribution(run, span, name),
+        "time": lambda run, name: _draw_latency_over_time(run, span, name),
+        "batches": _draw_batches,
+        "minutes": lambda run, name: _draw_reads(run, runs, name),
+        "gauges": _draw_gauges,
     }
-    found = {
+    panels_by_section = {
         section: [list(draw(run, f"{section}-{number}")) for number, run in enumerate(runs)]
-        for section, draw in drawn.items()
+        for section, draw in draw_functions.items()
     }
-    return {section: panels for section, panels in found.items() if any(panels)}
+    return {section: panels for section, panels in panels_by_section.items() if any(panels)}
 
 
-def _latencies(runs: Sequence[RunFigures]) -> Iterable[float]:
+def _collect_latencies(runs: Sequence[RunFigures]) -> Iterable[float]:
     """Yields every latency that the shared axis must include, also the published percentiles."""
     for run in runs:
         for samples in run.samples.values():
-            yield from (each.arrival_to_receive_ms for each in samples)
+            yield from (sample.arrival_to_receive_ms for sample in samples)
         for consumer in run.consumers:
-            published = (consumer.latency[name].published for name in ("p50", "p90", "p99"))
-            yield from filter(None, published)
+            published_ms = (consumer.latency[name].published for name in ("p50", "p90", "p99"))
+            yield from filter(None, published_ms)
 
 
-def _distribution(run: RunFigures, span: tuple[float, float], name: str) -> Iterable[Panel]:
+def _draw_distribution(run: RunFigures, span: tuple[float, float], name: str) -> Iterable[Panel]:
     if run.by_kind:
         yield Panel("", "", distribution_plot(run, span, name))
 
 
-def _over_time(run: RunFigures, span: tuple[float, float], name: str) -> Iterable[Panel]:
+def _draw_latency_over_time(
+    run: RunFigures, span: tuple[float, float], name: str
+) -> Iterable[Panel]:
     record, start_ms = run.record, service_start_ms(run.source)
-    for place, consumer in enumerate(run.consumers):
+    for index, consumer in enumerate(run.consumers):
         label, p50, p99 = consumer.label, consumer.latency["p50"], consumer.latency["p99"]
         if p50.value is None or p99.value is None:
             continue
         dots = [
-            ((each.arrival_ms - start_ms) / 1000, each.arrival_to_receive_ms)
-            for each in run.samples[label]
+            ((sample.arrival_ms - start_ms) / 1000, sample.arrival_to_receive_ms)
+            for sample in run.samples[label]
         ]
-        stroke = _strokes(run)[label]
-        drawn = time_plot(dots, stroke.colour, record.seconds, span, f"{name}-{place}")
+        stroke = _assign_strokes(run)[label]
+        svg = time_plot(dots, stroke.colour, record.seconds, span, f"{name}-{index}")
         caption = f"p50 {duration_text(p50.value)}, p99 {duration_text(p99.value)}"
-        yield Panel(label, caption, drawn, stroke)
+        yield Panel(label, caption, svg, stroke)
 
 
-def _batches(run: RunFigures, name: str) -> Iterable[Panel]:
-    for place, consumer in enumerate(run.consumers):
+def _draw_batches(run: RunFigures, name: str) -> Iterable[Panel]:
+    for index, consumer in enumerate(run.consumers):
         if consumer.kind in MAPPING_KINDS and consumer.batches:
-            stroke = _strokes(run)[consumer.label]
-            shares = {size: each.value or 0.0 for size, each in consumer.batches.items()}
-            other = {size: e.published for size, e in consumer.batches.items() if e.published}
-            drawn = batch_plot(shares, other, stroke.colour, f"{name}-{place}")
-            largest = f"largest {count_text(consumer.largest_batch.value)}"
-            yield Panel(consumer.label, largest, drawn, stroke)
+            stroke = _assign_strokes(run)[consumer.label]
+            shares = {size: share.value or 0.0 for size, share in consumer.batches.items()}
+            published_shares = {
+                size: share.published for size, share in consumer.batches.items() if share.published
+            }
+            svg = batch_plot(shares, published_shares, stroke.colour, f"{name}-{index}")
+            caption = f"largest {count_text(consumer.largest_batch.value)}"
+            yield Panel(consumer.label, caption, svg, stroke)
 
 
-def _reads(run: RunFigures, runs: Sequence[RunFigures], name: str) -> Iterable[Panel]:
-    for place, shown in enumerate(run.minutes[:2]):
-        alike = [each.minutes[place] for each in runs if each.minutes]
-        top = max(
+def _draw_reads(run: RunFigures, runs: Sequence[RunFigures], name: str) -> Iterable[Panel]:
+    for index, metric in enumerate(run.minutes[:2]):
+        run_metrics = [other_run.minutes[index] for other_run in runs if other_run.minutes]
+        axis_max = max(
             value or 0
-            for each in alike
-            for value in (*each.comparable.values(), *(each.published or each.values))
+            for run_metric in run_metrics
+            for value in (
+                *run_metric.comparable.values(),
+                *(run_metric.published or run_metric.values),
+            )
         )
-        colour = KINDS["boto3-get-records"] if shown.name == THROTTLED else MUTED
-        drawn = minute_plot(shown, top, colour, f"{name}-{place}")
-        mean = f"mean {ms_text(shown.mean.value)} per minute"
-        yield Panel(shown.name, mean if shown.comparable else "no full minute", drawn)
+        colour = KINDS["boto3-get-records"] if metric.name == THROTTLED else MUTED
+        svg = minute_plot(metric, axis_max, colour, f"{name}-{index}")
+        mean = f"mean {ms_text(metric.mean.value)} per minute"
+        yield Panel(metric.name, mean if metric.comparable else "no full minute", svg)
 
 
-def _gauges(run: RunFigures, name: str) -> Iterable[Panel]:
-    for place, (label, looks) in enumerate(run.looks.items()):
-        stroke, seconds = _strokes(run)[label], run.record.seconds
-        for what, write, values in (
-            ("queued", lambda value, _: f"{value:g}", [each.channel_depth for each in looks]),
-            ("lag", latency_text, [each.lag_ms for each in looks]),
+def _draw_gauges(run: RunFigures, name: str) -> Iterable[Panel]:
+    for index, (label, gauges) in enumerate(run.looks.items()):
+        stroke, seconds = _assign_strokes(run)[label], run.record.seconds
+        for gauge_name, format_tick, values in (
+            ("queued", lambda value, _: f"{value:g}", [gauge.channel_depth for gauge in gauges]),
+            ("lag", latency_text, [gauge.lag_ms for gauge in gauges]),
         ):
-            at_s = [(each.at_ms - run.record.started_ms) / 1000 for each in looks]
-            points = list(zip(at_s, values, strict=True))
-            most = duration_text(max(values)) if what == "lag" else count_text(max(values))
-            says = f"max {what}: {most}"
-            named = f"{name}-{what}-{place}"
-            drawn = gauge_plot(points, stroke.colour, seconds, write, named, f"{label}: {says}")
-            yield Panel(label, says, drawn, stroke)
+            times_s = [(gauge.at_ms - run.record.started_ms) / 1000 for gauge in gauges]
+            points = list(zip(times_s, values, strict=True))
+            max_text = (
+                duration_text(max(values)) if gauge_name == "lag" else count_text(max(values))
+            )
+            caption = f"max {gauge_name}: {max_text}"
+            plot_id = f"{name}-{gauge_name}-{index}"
+            svg = gauge_plot(
+                points, stroke.colour, seconds, format_tick, plot_id, f"{label}: {caption}"
+            )
+            yield Panel(label, caption, svg, stroke)
 
 
-def _set_up(run: RunFigures) -> Sequence[tuple[str, str]]:
+def _describe_setup(run: RunFigures) -> Sequence[tuple[str, str]]:
     record = run.record
-    started = datetime.fromtimestamp(record.started_ms / 1000, UTC)
+    start_time = datetime.fromtimestamp(record.started_ms / 1000, UTC)
     return [
         ("target", record.target),
         ("stream", record.stream),
         ("resends", count_text(record.resends)),
-        *([] if record.target == "simulated" else [("started", f"{started:%Y-%m-%d %H:%M} UTC")]),
-        *_rows(record.environment),
+        *(
+            []
+            if record.target == "simulated"
+            else [("started", f"{start_time:%Y-%m-%d %H:%M} UTC")]
+        ),
+        *_flatten_settings(record.environment),
     ]
 
 
-def _rows(values: Mapping[str, Any]) -> Iterable[tuple[str, str]]:
+def _flatten_settings(values: Mapping[str, Any]) -> Iterable[tuple[str, str]]:
     """Yields a row for each value, and for each entry of a nested table."""
     for name, value in values.items():
         if isinstance(value, Mapping):
-            for key, each in value.items():
-                shown = _rows(each) if isinstance(each, Mapping) else None
-                yield f"{name} {key}", " · ".join(map(" ".join, shown)) if shown else _plain(each)
+            for key, entry in value.items():
+                nested_rows = _flatten_settings(entry) if isinstance(entry, Mapping) else None
+                yield (
+                    f"{name} {key}",
+                    " · ".join(map(" ".join, nested_rows)) if nested_rows else _format_value(entry),
+                )
         else:
-            yield str(name), _plain(value)
+            yield str(name), _format_value(value)
 
 
-def _plain(value: object) -> str:
+def _format_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

@@ -30,7 +30,8 @@ from shardlane_lab.report.figures import MinuteFigures, RunFigures
 PANEL = (290.0, 165.0)
 """The width and height of a small plot, in pixels at scale 1."""
 FLOOR_MS = 0.1
-"""Smaller values are drawn at this one, because a logarithmic axis cannot show zero."""
+"""The lowest latency on a plot. Smaller values are raised to it, because a logarithmic axis cannot
+show zero."""
 MOST_DOTS = 2_000
 """The maximum number of dots in a plot. Above it, the slowest 1% are kept and the rest are
 sampled."""
@@ -73,9 +74,9 @@ SERIES = (
 """The colors, in order, of lines that do not represent consumers."""
 COLOURS = (PAPER, INK, MUTED, RULE, WASH, ALARM, *KINDS.values(), *SERIES)
 COLOUR_STYLE = (
-    f":root {{ {' '.join(f'{each.variable}: {each.light};' for each in COLOURS)} }}\n"
+    f":root {{ {' '.join(f'{colour.variable}: {colour.light};' for colour in COLOURS)} }}\n"
     "@media (prefers-color-scheme: dark) "
-    f"{{ :root {{ {' '.join(f'{each.variable}: {each.dark};' for each in COLOURS)} }} }}\n"
+    f"{{ :root {{ {' '.join(f'{colour.variable}: {colour.dark};' for colour in COLOURS)} }} }}\n"
 )
 
 _DASHES: tuple[tuple[float, ...], ...] = ((), (6, 2.5), (2, 2), (8, 2.5, 2, 2.5))
@@ -96,18 +97,18 @@ class Stroke:
 
 def strokes(consumers: Iterable[ConsumerRecord]) -> Mapping[str, Stroke]:
     """Returns a stroke for each label. Dash patterns repeat after four consumers of a kind."""
-    found: dict[str, Stroke] = {}
+    strokes_by_label: dict[str, Stroke] = {}
     for consumer in consumers:
         colour = KINDS[consumer.kind]
-        alike = sum(stroke.colour is colour for stroke in found.values())
-        found[consumer.label] = Stroke(colour, _DASHES[alike % len(_DASHES)])
-    return found
+        same_kind_count = sum(stroke.colour is colour for stroke in strokes_by_label.values())
+        strokes_by_label[consumer.label] = Stroke(colour, _DASHES[same_kind_count % len(_DASHES)])
+    return strokes_by_label
 
 
 def series_stroke(place: int) -> Stroke:
     """Returns the stroke of a plot's line by index. The dashes change when the colors run out."""
-    dashes, colour = divmod(place, len(SERIES))
-    return Stroke(SERIES[colour], _DASHES[dashes % len(_DASHES)])
+    dash_index, colour_index = divmod(place, len(SERIES))
+    return Stroke(SERIES[colour_index], _DASHES[dash_index % len(_DASHES)])
 
 
 # --- from matplotlib to the page --------------------------------------------------------------
@@ -142,39 +143,40 @@ def blank(
     labels."""
     width, height = size
     figure = Figure(figsize=(width / 72, height / 72), facecolor="none")
-    inner = ((width - left - right) / width, (height - 8 - bottom) / height)
-    return figure, figure.add_axes((left / width, bottom / height, *inner))
+    axes_size = ((width - left - right) / width, (height - 8 - bottom) / height)
+    return figure, figure.add_axes((left / width, bottom / height, *axes_size))
 
 
 def svg(figure: Figure, name: str, label: str) -> str:
     """Renders a figure as inline SVG. ``name`` must be unique in the page, and ``label`` describes
     the plot for screen readers."""
-    written = io.StringIO()
-    nothing: Any = dict.fromkeys(("Date", "Creator", "Format", "Type"))
+    buffer = io.StringIO()
+    empty_metadata: Any = dict.fromkeys(("Date", "Creator", "Format", "Type"))
     with style.context({"svg.hashsalt": name}):
-        figure.savefig(written, format="svg", metadata=nothing)
-    text = written.getvalue()
-    view = re.search(r'viewBox="[^"]+"', text)
-    assert view
+        figure.savefig(buffer, format="svg", metadata=empty_metadata)
+    text = buffer.getvalue()
+    view_box = re.search(r'viewBox="[^"]+"', text)
+    assert view_box
     text = re.sub(
         r"^.*?<svg[^>]*>|<style.*?</style>|<metadata>.*?</metadata>", "", text, flags=re.S
     )
-    # Remove the generic IDs. The others are unique and are referenced.
+    # Remove matplotlib's numbered IDs, which repeat in every plot. The remaining IDs are unique,
+    # and other elements refer to them.
     text = re.sub(r' id="[a-zA-Z.0-9]+_\d+"', "", text)
-    text = re.sub(r"font-family: [^;\"]+;? ?|font: ([\d.]+px) [^;\"]+", _font_size, text)
+    text = re.sub(r"font-family: [^;\"]+;? ?|font: ([\d.]+px) [^;\"]+", _keep_font_size, text)
     text = re.sub(r"<[^>]*>", _round_coordinates, text)
     text = re.sub(r"M (\S+ \S+) \nL \1 \n", r"M\1h0", text).replace("xlink:href", "href")
-    for each in COLOURS:
-        text = text.replace(each.stand_in, f"var({each.variable})")
-    return f'<svg {view[0]} role="img" aria-label="{escape(label)}" class="plot">{text.strip()}'
+    for colour in COLOURS:
+        text = text.replace(colour.stand_in, f"var({colour.variable})")
+    return f'<svg {view_box[0]} role="img" aria-label="{escape(label)}" class="plot">{text.strip()}'
 
 
 def _round_coordinates(tag: re.Match[str]) -> str:
     return re.sub(r"\d+\.\d{3,}", lambda number: f"{float(number[0]):.1f}", tag[0])
 
 
-def _font_size(found: re.Match[str]) -> str:
-    return f"font-size: {found[1]}" if found[1] else ""
+def _keep_font_size(match: re.Match[str]) -> str:
+    return f"font-size: {match[1]}" if match[1] else ""
 
 
 # --- axes that several plots share ------------------------------------------------------------
@@ -187,7 +189,7 @@ def latency_text(value_ms: float, _: object = None) -> str:
 
 def latency_span(latencies_ms: Iterable[float]) -> tuple[float, float]:
     """Returns an axis range that starts at a power of ten, so that runs are easy to compare."""
-    values = [max(FLOOR_MS, each) for each in latencies_ms] or [1.0, 1000.0]
+    values = [max(FLOOR_MS, latency_ms) for latency_ms in latencies_ms] or [1.0, 1000.0]
     low = 10.0 ** np.floor(np.log10(min(values)))
     return float(low), max(1.1 * max(values), 2 * low)
 
@@ -200,7 +202,7 @@ def log_axis(axes: Axes, which: str, span: tuple[float, float]) -> None:
     axis.set_major_formatter(FuncFormatter(latency_text))
 
 
-def _time_axis(axes: Axes, seconds: float) -> float:
+def _configure_time_axis(axes: Axes, seconds: float) -> float:
     """Configures the x-axis in seconds or minutes, and returns the seconds per unit."""
     unit_s = 60.0 if seconds >= 120 else 1.0
     axes.set_xlim(0, seconds / unit_s)
@@ -214,18 +216,22 @@ def draw_dots(
     """Draws the dots as one path of zero-length strokes with round caps. This takes a tenth of the
     bytes of individual markers."""
     path = Path(
-        [(at, max(FLOOR_MS, ms)) for at, ms in dots for _ in ("move", "line")],
+        [(time, max(FLOOR_MS, latency_ms)) for time, latency_ms in dots for _ in ("move", "line")],
         [Path.MOVETO, Path.LINETO] * len(dots),
     )
     path.should_simplify = False  # Simplification would remove zero-length strokes.
-    look: Any = {"edgecolor": colour.stand_in, "linewidth": width, "capstyle": "round"}
-    axes.add_artist(PathPatch(path, fill=False, alpha=alpha, **look))
+    marker_style: Any = {"edgecolor": colour.stand_in, "linewidth": width, "capstyle": "round"}
+    axes.add_artist(PathPatch(path, fill=False, alpha=alpha, **marker_style))
 
 
-def _rings(axes: Axes, points: Sequence[tuple[float, float]], colour: Colour) -> None:
+def _draw_rings(axes: Axes, points: Sequence[tuple[float, float]], colour: Colour) -> None:
     """Marks published values with rings."""
-    look: Any = {"facecolors": PAPER.stand_in, "edgecolors": colour.stand_in, "linewidths": 1.6}
-    axes.scatter([x for x, _ in points], [y for _, y in points], s=45, zorder=3, **look)
+    marker_style: Any = {
+        "facecolors": PAPER.stand_in,
+        "edgecolors": colour.stand_in,
+        "linewidths": 1.6,
+    }
+    axes.scatter([x for x, _ in points], [y for _, y in points], s=45, zorder=3, **marker_style)
 
 
 # --- plots of runs ----------------------------------------------------------------------------
@@ -242,18 +248,28 @@ def distribution_plot(run: RunFigures, span: tuple[float, float], name: str) -> 
     axes.set_ylim(0.005, 0.9996)
     axes.set_yticks([0.01, 0.1, 0.5, 0.9, 0.99, 0.999], ["p1", "p10", "p50", "p90", "p99", "p99.9"])
     axes.yaxis.set_minor_locator(NullLocator())
-    said = []
+    descriptions = []
     for label, stroke in strokes(run.record.consumers).items():
-        latencies_ms = sorted(each.arrival_to_receive_ms for each in run.samples[label])
+        latencies_ms = sorted(sample.arrival_to_receive_ms for sample in run.samples[label])
         if latencies_ms:
             points = curve(latencies_ms)
             (line,) = axes.plot(*zip(*points, strict=True), color=stroke.colour.stand_in, lw=1.8)
             line.set_dashes(stroke.dash) if stroke.dash else None
-            said.append(f"{label} p50 {latency_text(round(latencies_ms[len(latencies_ms) // 2]))}")
+            descriptions.append(
+                f"{label} p50 {latency_text(round(latencies_ms[len(latencies_ms) // 2]))}"
+            )
         published = run.published.arrival_to_receive.get(label, {}) if run.published else {}
-        marks = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
-        _rings(axes, [(published[p], marks[p]) for p in marks if p in published], stroke.colour)
-    return svg(figure, name, f"Latency distribution: {'; '.join(said)}")
+        quantiles = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
+        _draw_rings(
+            axes,
+            [
+                (published[percentile], quantiles[percentile])
+                for percentile in quantiles
+                if percentile in published
+            ],
+            stroke.colour,
+        )
+    return svg(figure, name, f"Latency distribution: {'; '.join(descriptions)}")
 
 
 def curve(ordered: Sequence[float]) -> list[tuple[float, float]]:
@@ -261,8 +277,8 @@ def curve(ordered: Sequence[float]) -> list[tuple[float, float]]:
     of n is placed at (r - ½) / n, so that the first and last ranks are finite."""
     count = len(ordered)
     end = np.log(2 * count - 1)  # The logit of the last rank's position.
-    places = 1 / (1 + np.exp(-np.linspace(-end, end, 240)))
-    ranks = np.unique(np.rint(places * count + 0.5).astype(int).clip(1, count)).tolist()
+    quantiles = 1 / (1 + np.exp(-np.linspace(-end, end, 240)))
+    ranks = np.unique(np.rint(quantiles * count + 0.5).astype(int).clip(1, count)).tolist()
     return [(max(FLOOR_MS, ordered[rank - 1]), (rank - 0.5) / count) for rank in ranks]
 
 
@@ -272,10 +288,10 @@ def time_plot(
 ) -> str:
     """Plots the latency of each record of one consumer against its arrival time in seconds."""
     figure, axes = blank(PANEL)
-    unit_s = _time_axis(axes, max(seconds, *(at_s for at_s, _ in dots)))
+    unit_s = _configure_time_axis(axes, max(seconds, *(time_s for time_s, _ in dots)))
     log_axis(axes, "y", span)
-    shown = [(at_s / unit_s, ms) for at_s, ms in thinned(dots)]
-    draw_dots(axes, shown, colour, 2.2 if len(shown) > 1_000 else 3.6)
+    visible_dots = [(time_s / unit_s, latency_ms) for time_s, latency_ms in thinned(dots)]
+    draw_dots(axes, visible_dots, colour, 2.2 if len(visible_dots) > 1_000 else 3.6)
     return svg(figure, name, "Latency of each record by arrival time")
 
 
@@ -283,10 +299,10 @@ def thinned(dots: Sequence[Dot]) -> list[Dot]:
     """Returns at most ``MOST_DOTS`` dots. The selection is deterministic."""
     if len(dots) <= MOST_DOTS:
         return list(dots)
-    by_latency = sorted(dots, key=lambda dot: dot[1])
-    slowest = min(len(dots) // 100, MOST_DOTS // 2)
-    rest = random.Random(0).sample(by_latency[:-slowest], MOST_DOTS - slowest)
-    return sorted([*rest, *by_latency[-slowest:]])
+    sorted_dots = sorted(dots, key=lambda dot: dot[1])
+    slowest_count = min(len(dots) // 100, MOST_DOTS // 2)
+    sampled_dots = random.Random(0).sample(sorted_dots[:-slowest_count], MOST_DOTS - slowest_count)
+    return sorted([*sampled_dots, *sorted_dots[-slowest_count:]])
 
 
 @styled()
@@ -295,8 +311,8 @@ def batch_plot(
 ) -> str:
     """Plots the percentage of records by batch size, with rings for the published values."""
     figure, axes = blank(PANEL)
-    axes.bar(list(shares), [100 * each for each in shares.values()], 0.7, color=colour.stand_in)
-    _rings(axes, [(size, 100 * share) for size, share in published.items()], INK)
+    axes.bar(list(shares), [100 * share for share in shares.values()], 0.7, color=colour.stand_in)
+    _draw_rings(axes, [(size, 100 * share) for size, share in published.items()], INK)
     axes.set(xlim=(0.3, max(*shares, 6) + 0.7), ylim=(0, 105), xlabel="batch size")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True, nbins=9))
     axes.yaxis.set_major_formatter(FuncFormatter(lambda percent, _: f"{percent:g} %"))
@@ -336,10 +352,10 @@ def gauge_plot(
 ) -> str:
     """Plots one of a worker's gauges over the time of the run."""
     figure, axes = blank(PANEL)
-    unit_s = _time_axis(axes, max(seconds, points[-1][0]))
-    at, values = [at_s / unit_s for at_s, _ in points], [value for _, value in points]
-    axes.fill_between(at, values, color=colour.stand_in, alpha=0.16, linewidth=0)
-    axes.plot(at, values, color=colour.stand_in, linewidth=1.5)
+    unit_s = _configure_time_axis(axes, max(seconds, points[-1][0]))
+    times, values = [time_s / unit_s for time_s, _ in points], [value for _, value in points]
+    axes.fill_between(times, values, color=colour.stand_in, alpha=0.16, linewidth=0)
+    axes.plot(times, values, color=colour.stand_in, linewidth=1.5)
     axes.set_ylim(0, max(values) * 1.06 or 1.0)
     axes.yaxis.set_major_locator(MaxNLocator(nbins=4))
     axes.yaxis.set_major_formatter(FuncFormatter(write))

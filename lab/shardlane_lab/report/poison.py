@@ -24,7 +24,7 @@ from shardlane_lab.report.tables import Group, Table, cells
 from shardlane_lab.report.words import count_text, duration_text, ms_text
 
 POISON = "poison.json"
-"""The comparison's file. Like a run, a comparison has its own folder."""
+"""The name of the file that stores a comparison. Like a run, a comparison has its own folder."""
 
 SCHEMA = 2
 
@@ -61,7 +61,7 @@ class PolicyFigures:
     p50_ms: float
     p99_ms: float
     max_ms: float
-    """The three delays above exclude the poison key."""
+    """The longest delay. Like ``p50_ms`` and ``p99_ms``, it excludes the poison key."""
     poison_max_ms: float
     inversions: int
     """How often a record started before an earlier record of its key had been handled."""
@@ -104,42 +104,42 @@ def poison_figures(
     on_policy: Callable[[Policy], object] = lambda _: None,
 ) -> PoisonFigures:
     """Runs every policy, and calls ``on_policy`` before each."""
-    found = []
+    results = []
     for policy in get_args(Policy):
         on_policy(policy)
-        found.append(policy_figures(run_poison(policy, seed=seed, setting=setting)))
-    return PoisonFigures(seed=seed, setting=setting, policies=tuple(found))
+        results.append(policy_figures(run_poison(policy, seed=seed, setting=setting)))
+    return PoisonFigures(seed=seed, setting=setting, policies=tuple(results))
 
 
 def policy_figures(run: PoisonRun) -> PolicyFigures:
     worst_ms = [max(delays) for delays in run.delays_ms.values()]
     dots = {
-        poison: [
-            (round(each.arrival_s, 2), round(each.delay_ms, 1))
-            for each in run.records
-            if each.delay_ms is not None and (each.key == run.poison_key) is poison
+        is_poison: [
+            (round(record.arrival_s, 2), round(record.delay_ms, 1))
+            for record in run.records
+            if record.delay_ms is not None and (record.key == run.poison_key) is is_poison
         ]
-        for poison in (False, True)
+        for is_poison in (False, True)
     }
     return PolicyFigures(
         policy=run.policy,
-        keys=len({each.key for each in run.records}),
+        keys=len({record.key for record in run.records}),
         held_up=sum(delay_ms >= HELD_UP_MS for delay_ms in worst_ms),
         p50_ms=run.others_delay_ms(50),
         p99_ms=run.others_delay_ms(99),
         max_ms=run.others_delay_ms(100),
         poison_max_ms=max(run.delays_ms.get(run.poison_key, ()), default=0.0),
         inversions=run.inversions,
-        given_up=sum(each.done_s is None for each in run.records),
+        given_up=sum(record.done_s is None for record in run.records),
         duplicates=run.duplicates,
-        repeated=sum(each.effects > 1 for each in run.others),
-        most_effects=max(each.effects for each in run.others),
-        dots=tuple(_thinned(dots[False])),
+        repeated=sum(record.effects > 1 for record in run.others),
+        most_effects=max(record.effects for record in run.others),
+        dots=tuple(_sample_dots(dots[False])),
         poison_dots=tuple(dots[True]),
     )
 
 
-def _thinned(dots: Sequence[Dot]) -> Sequence[Dot]:
+def _sample_dots(dots: Sequence[Dot]) -> Sequence[Dot]:
     """Returns a deterministic random sample of the dots, in order of arrival."""
     return dots if len(dots) <= MOST_DOTS else sorted(random.Random(0).sample(dots, MOST_DOTS))
 
@@ -169,7 +169,7 @@ def read_poison(folder: Path) -> PoisonFigures:
         raise ValueError(
             f"{path} is not a poison comparison: {summarize_validation_error(error)}"
         ) from None
-    if missing := {"none", "park", "powertools"} - {each.policy for each in figures.policies}:
+    if missing := {"none", "park", "powertools"} - {result.policy for result in figures.policies}:
         raise ValueError(f"{path} is not a poison comparison: policies lacks {sorted(missing)}")
     return figures
 
@@ -178,24 +178,26 @@ def read_poison(folder: Path) -> PoisonFigures:
 
 
 def poison_finding(figures: PoisonFigures) -> str:
-    of = {each.policy: each for each in figures.policies}
+    results = {result.policy: result for result in figures.policies}
     return (
-        f"In a simulation, one bad record delayed {of['park'].keys_held_up} keys with "
-        f"the shardlane park policy and {count_text(of['powertools'].held_up)} with Powertools."
+        f"In a simulation, one bad record delayed {results['park'].keys_held_up} keys with "
+        f"the shardlane park policy and {count_text(results['powertools'].held_up)} "
+        "with Powertools."
     )
 
 
 def poison_harm(figures: PoisonFigures) -> str:
-    of = {each.policy: each for each in figures.policies}
-    theirs, ours = of["powertools"], of["park"]
-    if theirs.repeated is None:
+    results = {result.policy: result for result in figures.policies}
+    powertools, park = results["powertools"], results["park"]
+    if powertools.repeated is None:
         return (
-            f"Powertools caused {_count(theirs.duplicates)} duplicates; "
-            f"the park policy caused {_count(ours.duplicates)}."
+            f"Powertools caused {_format_count(powertools.duplicates)} duplicates; "
+            f"the park policy caused {_format_count(park.duplicates)}."
         )
     return (
-        f"Powertools processed {_count(theirs.repeated)} healthy records more than once "
-        f"(up to {theirs.most_effects} times); the park policy repeated {_count(ours.repeated)}."
+        f"Powertools processed {_format_count(powertools.repeated)} healthy records more than once "
+        f"(up to {powertools.most_effects} times); "
+        f"the park policy repeated {_format_count(park.repeated)}."
     )
 
 
@@ -218,13 +220,13 @@ def poison_table(figures: PoisonFigures) -> Table:
     has_total = figures.policies[0].duplicates is not None
     rows = [
         cells(
-            NAMES[each.policy],
-            f"{count_text(each.held_up)} of {count_text(each.keys)}",
-            ms_text(each.p99_ms),
-            _count(each.duplicates if has_total else each.repeated),
-            *map(count_text, (each.given_up, each.inversions)),
+            NAMES[result.policy],
+            f"{count_text(result.held_up)} of {count_text(result.keys)}",
+            ms_text(result.p99_ms),
+            _format_count(result.duplicates if has_total else result.repeated),
+            *map(count_text, (result.given_up, result.inversions)),
         )
-        for each in figures.policies
+        for result in figures.policies
     ]
     return Table(
         name="poison",
@@ -238,5 +240,5 @@ def poison_table(figures: PoisonFigures) -> Table:
     )
 
 
-def _count(value: int | None) -> str:
+def _format_count(value: int | None) -> str:
     return "n/a" if value is None else count_text(value)

@@ -27,7 +27,7 @@ class Cell:
     published: str = ""
     ratio: float | None = None
     telling: bool = True
-    """False if the ratio depends on only one or two events."""
+    """Whether the ratio is meaningful. It is False if it depends on only one or two events."""
 
     @property
     def mark(self) -> str:
@@ -66,20 +66,20 @@ def cells(*values: str | Cell) -> Row:
 def compared(figure: Figure | None, write: Callable[[float | None], str] = ms_text) -> Cell:
     if figure is None:
         return Cell(NOTHING)
-    other = "" if figure.published is None else write(figure.published)
-    return Cell(write(figure.value), figure.basis, other, figure.ratio)
+    published_text = "" if figure.published is None else write(figure.published)
+    return Cell(write(figure.value), figure.basis, published_text, figure.ratio)
 
 
 def all_tables(runs: Sequence[RunFigures]) -> dict[str, Table]:
     """Returns the tables by name, in reading order. Empty ones are omitted, except the results."""
     tables = [
         results_table(runs),
-        _differences(runs),
-        _sends(runs),
-        _batches(runs),
-        _minutes(runs),
-        _gauges(runs),
-        _subscriptions(runs),
+        _tabulate_medians(runs),
+        _tabulate_sends(runs),
+        _tabulate_batches(runs),
+        _tabulate_minutes(runs),
+        _tabulate_gauges(runs),
+        _tabulate_subscriptions(runs),
     ]
     return {table.name: table for table in tables if table.groups or table.name == "results"}
 
@@ -89,18 +89,18 @@ def results_table(runs: Sequence[RunFigures]) -> Table:
         name="results",
         title="Latency from arrival to receipt (ms)",
         columns=("consumer", *STATISTICS, "records", "missing", "duplicates", "throttled"),
-        groups=_groups(
+        groups=_build_groups(
             runs,
             lambda run: [
                 cells(
-                    each.label,
-                    *_statistics(each.latency),
-                    replace(compared(each.received, count_text), basis=None, ratio=None),
-                    compared(each.missing, count_text),
-                    compared(each.duplicates, count_text),
-                    compared(each.surfaced_throttles, count_text),
+                    consumer.label,
+                    *_format_statistics(consumer.latency),
+                    replace(compared(consumer.received, count_text), basis=None, ratio=None),
+                    compared(consumer.missing, count_text),
+                    compared(consumer.duplicates, count_text),
+                    compared(consumer.surfaced_throttles, count_text),
                 )
-                for each in run.consumers
+                for consumer in run.consumers
             ],
         ),
         note="Throttled calls are counted only if they still failed after the SDK's retries. The "
@@ -109,31 +109,31 @@ def results_table(runs: Sequence[RunFigures]) -> Table:
     )
 
 
-def _with_fan_out_note(runs: Sequence[RunFigures], note: str) -> str:
+def _add_fan_out_note(runs: Sequence[RunFigures], note: str) -> str:
     return " ".join([note, *fan_out_notes([run for run in runs if run.published])])
 
 
-def _groups(
-    runs: Sequence[RunFigures], rows: Callable[[RunFigures], Iterable[Row]]
+def _build_groups(
+    runs: Sequence[RunFigures], build_rows: Callable[[RunFigures], Iterable[Row]]
 ) -> Sequence[Group]:
     names = short_names([run.record for run in runs])
-    found = [
-        Group(run_title(name, run.record), run_caption(run.record), list(rows(run)))
+    groups = [
+        Group(run_title(name, run.record), run_caption(run.record), list(build_rows(run)))
         for name, run in zip(names, runs, strict=True)
     ]
-    return [group for group in found if group.rows]
+    return [group for group in groups if group.rows]
 
 
-def _statistics(statistics: Statistics) -> Iterable[Cell]:
+def _format_statistics(statistics: Statistics) -> Iterable[Cell]:
     for name in STATISTICS:
         yield replace(compared(statistics[name]), telling=name not in ("min", "max"))
 
 
-def _differences(runs: Sequence[RunFigures]) -> Table:
+def _tabulate_medians(runs: Sequence[RunFigures]) -> Table:
     """Compares medians by consumer kind. The runs are rows if that makes the table narrower."""
     names = short_names([run.record for run in runs])
     kinds = dict.fromkeys(kind for run in runs for kind in run.by_kind) if len(runs) > 1 else ()
-    medians = [list(_medians([run.by_kind.get(kind) for run in runs])) for kind in kinds]
+    medians = [list(_format_medians([run.by_kind.get(kind) for run in runs])) for kind in kinds]
     if kinds and len("".join(names)) > len("".join(kinds)):
         columns = ("run", *kinds)
         rows = [cells(*row) for row in zip(names, *medians, strict=True)]
@@ -150,69 +150,77 @@ def _differences(runs: Sequence[RunFigures]) -> Table:
     )
 
 
-def _medians(found: Sequence[Distribution | None]) -> Iterable[Cell]:
-    first = found[0]
-    for place, each in enumerate(found):
-        if each is None or first is None or not place:
-            yield Cell(ms_text(each.p50 if each else None))
+def _format_medians(latencies: Sequence[Distribution | None]) -> Iterable[Cell]:
+    baseline = latencies[0]
+    for index, latency in enumerate(latencies):
+        if latency is None or baseline is None or not index:
+            yield Cell(ms_text(latency.p50 if latency else None))
             continue
-        alike = each.median_overlaps(first)
-        ratio = None if alike or not first.p50 else each.p50 / first.p50
-        yield Cell(ms_text(each.p50) + " ≈" * alike, ratio=ratio)
+        overlaps = latency.median_overlaps(baseline)
+        ratio = None if overlaps or not baseline.p50 else latency.p50 / baseline.p50
+        yield Cell(ms_text(latency.p50) + " ≈" * overlaps, ratio=ratio)
 
 
-def _sends(runs: Sequence[RunFigures]) -> Table:
-    def rows(run: RunFigures) -> Iterable[Row]:
+def _tabulate_sends(runs: Sequence[RunFigures]) -> Table:
+    def build_rows(run: RunFigures) -> Iterable[Row]:
         if run.send_to_arrival["p50"].value is not None:
-            first = compared(run.first_send_to_arrival)
-            yield cells("send → arrival", *_statistics(run.send_to_arrival), first)
-        for each in run.consumers:
-            if each.send_to_receive["p50"].value is not None:
-                first = Cell(ms_text(each.first_send_to_receive_ms))
-                yield cells(f"send → {each.label}", *_statistics(each.send_to_receive), first)
+            first_record = compared(run.first_send_to_arrival)
+            yield cells("send → arrival", *_format_statistics(run.send_to_arrival), first_record)
+        for consumer in run.consumers:
+            if consumer.send_to_receive["p50"].value is not None:
+                first_record = Cell(ms_text(consumer.first_send_to_receive_ms))
+                yield cells(
+                    f"send → {consumer.label}",
+                    *_format_statistics(consumer.send_to_receive),
+                    first_record,
+                )
 
     return Table(
         name="sends",
         title="Latency from the producer (ms)",
         columns=("path", *STATISTICS, "first record"),
-        groups=_groups(runs, rows),
-        note=_with_fan_out_note(
+        groups=_build_groups(runs, build_rows),
+        note=_add_fan_out_note(
             runs, "Percentiles exclude the first record, which includes connection setup."
         ),
     )
 
 
-def _batches(runs: Sequence[RunFigures]) -> Table:
-    def rows(run: RunFigures) -> Iterable[Row]:
-        for each in run.consumers:
-            if each.kind in MAPPING_KINDS and each.batches:
-                size = max(each.batches, key=lambda size: each.batches[size].value or 0)
-                share = compared(each.batches[size], lambda part: f"{100 * (part or 0):.1f}")
-                yield cells(each.label, str(size), share, compared(each.largest_batch, count_text))
+def _tabulate_batches(runs: Sequence[RunFigures]) -> Table:
+    def build_rows(run: RunFigures) -> Iterable[Row]:
+        for consumer in run.consumers:
+            if consumer.kind in MAPPING_KINDS and consumer.batches:
+                size = max(consumer.batches, key=lambda size: consumer.batches[size].value or 0)
+                share = compared(
+                    consumer.batches[size], lambda fraction: f"{100 * (fraction or 0):.1f}"
+                )
+                yield cells(
+                    consumer.label, str(size), share, compared(consumer.largest_batch, count_text)
+                )
 
     return Table(
         name="batches",
         title="Lambda batch sizes",
         columns=("function", "most common size", "% of records", "largest size"),
-        groups=_groups(runs, rows),
+        groups=_build_groups(runs, build_rows),
     )
 
 
-def _minutes(runs: Sequence[RunFigures]) -> Table:
-    def rows(run: RunFigures) -> Iterable[Row]:
-        for each in run.minutes:
-            known = [*each.comparable.values()] if run.whole_minutes else []
-            between = _range(min(known), max(known)) if known else NOTHING
-            other = _range(*each.published) if each.published else NOTHING
-            mean = Cell(ms_text(each.mean.value), each.mean.basis, "", each.mean.ratio)
-            yield cells(each.name, mean, between, other)
+def _tabulate_minutes(runs: Sequence[RunFigures]) -> Table:
+    def build_rows(run: RunFigures) -> Iterable[Row]:
+        for metric in run.minutes:
+            values = [*metric.comparable.values()] if run.whole_minutes else []
+            run_range = _format_range(min(values), max(values)) if values else NOTHING
+            published_range = _format_range(*metric.published) if metric.published else NOTHING
+            mean = Cell(ms_text(metric.mean.value), metric.mean.basis, "", metric.mean.ratio)
+            yield cells(metric.name, mean, run_range, published_range)
 
     return Table(
         name="minutes",
         title="Reads, throttles and iterator age per minute",
         columns=("metric", "mean", "range", "published range"),
-        groups=_groups(runs, rows),
-        note=_with_fan_out_note(
+        groups=_build_groups(runs, build_rows),
+        note=_add_fan_out_note(
             runs,
             "Only full minutes count. For a shorter local run, counts are scaled to one minute. "
             "Ratios compare the mean with the middle of the published range.",
@@ -220,11 +228,11 @@ def _minutes(runs: Sequence[RunFigures]) -> Table:
     )
 
 
-def _range(low: float, high: float) -> str:
+def _format_range(low: float, high: float) -> str:
     return f"{low:,.0f}–{high:,.0f}"
 
 
-def _gauges(runs: Sequence[RunFigures]) -> Table:
+def _tabulate_gauges(runs: Sequence[RunFigures]) -> Table:
     return Table(
         name="gauges",
         title="Worker backlog and lag (ms)",
@@ -237,19 +245,19 @@ def _gauges(runs: Sequence[RunFigures]) -> Table:
             "max unsettled",
             "max keys retrying",
         ),
-        groups=_groups(
+        groups=_build_groups(
             runs,
             lambda run: [
                 cells(
-                    each.label,
-                    count_text(each.channel_depth_max),
-                    ms_text(each.lag_ms.p50),
-                    ms_text(each.lag_ms.p99),
-                    ms_text(each.lag_ms.maximum),
-                    count_text(each.unsettled_max),
-                    count_text(each.keys_aside_max),
+                    gauge.label,
+                    count_text(gauge.channel_depth_max),
+                    ms_text(gauge.lag_ms.p50),
+                    ms_text(gauge.lag_ms.p99),
+                    ms_text(gauge.lag_ms.maximum),
+                    count_text(gauge.unsettled_max),
+                    count_text(gauge.keys_aside_max),
                 )
-                for each in run.gauges
+                for gauge in run.gauges
             ],
         ),
         note="Lag is the age of the oldest unsettled record, or how far the reader is behind the "
@@ -257,29 +265,32 @@ def _gauges(runs: Sequence[RunFigures]) -> Table:
     )
 
 
-def _subscriptions(runs: Sequence[RunFigures]) -> Table:
-    published = {run.published.subscribe_successes for run in runs if run.published}
+def _tabulate_subscriptions(runs: Sequence[RunFigures]) -> Table:
+    published_counts = {run.published.subscribe_successes for run in runs if run.published}
     return Table(
         name="subscriptions",
         title="SubscribeToShard",
         columns=("consumer", "renewals", "during minutes", "throttled", "max lag (ms)"),
-        groups=_groups(
+        groups=_build_groups(
             runs,
             lambda run: [
                 cells(
-                    each.label,
-                    count_text(sum(each.successes.values())),
-                    ", ".join(map(str, sorted(each.successes))) or NOTHING,
-                    compared(each.refused, count_text),
-                    compared(each.behind_ms, count_text),
+                    subscription.label,
+                    count_text(sum(subscription.successes.values())),
+                    ", ".join(map(str, sorted(subscription.successes))) or NOTHING,
+                    compared(subscription.refused, count_text),
+                    compared(subscription.behind_ms, count_text),
                 )
-                for each in run.subscriptions
+                for subscription in run.subscriptions
             ],
         ),
         note=" ".join(
             [
                 "Renewals are successful calls after the first record was sent.",
-                *(f"Successful calls in the published run: {each}." for each in sorted(published)),
+                *(
+                    f"Successful calls in the published run: {count}."
+                    for count in sorted(published_counts)
+                ),
             ]
         ),
     )

@@ -68,11 +68,11 @@ def plural(count: float, one: str, many: str = "") -> str:
 def short_names(records: Sequence[RunRecord]) -> list[str]:
     """Returns a unique name for each run: its experiment's name, numbered if runs share it."""
     totals = Counter(record.name for record in records)
-    seen: Counter[str] = Counter()
+    occurrences: Counter[str] = Counter()
     names = []
     for record in records:
-        seen[record.name] += 1
-        number = f" #{seen[record.name]}" if totals[record.name] > 1 else ""
+        occurrences[record.name] += 1
+        number = f" #{occurrences[record.name]}" if totals[record.name] > 1 else ""
         names.append(record.name + number)
     return names
 
@@ -98,25 +98,35 @@ def run_caption(record: RunRecord) -> str:
 
 
 def finding(runs: Sequence[RunFigures]) -> str:
-    """The one-line headline: the two Lambda mappings, or else the fastest and slowest consumers."""
-    for run in runs:  # Only the first, because a later round adds pollers that throttle a mapping.
+    """Returns the report's headline. It compares the median latencies of the two Lambda mappings if
+    a run has both, and otherwise those of the fastest and slowest consumers."""
+    # Use the first run that has both mappings, because a later round adds pollers that throttle the
+    # standard mapping.
+    for run in runs:
         if run.by_kind.keys() >= set(_MAPPINGS):
-            medians = (f"{duration_text(run.by_kind[x].p50)} with {_READERS[x]}" for x in _MAPPINGS)
+            medians = (
+                f"{duration_text(run.by_kind[kind].p50)} with {_READERS[kind]}"
+                for kind in _MAPPINGS
+            )
             return f"Median latency: {', '.join(medians)}"
-    found = sorted(
-        ((_reader(kind, run), each) for run in runs for kind, each in run.by_kind.items()),
+    ranking = sorted(
+        (
+            (_describe_reader(kind, run), latency)
+            for run in runs
+            for kind, latency in run.by_kind.items()
+        ),
         key=lambda pair: pair[1].p50,
     )
-    if not found:
+    if not ranking:
         return "No consumer received a record."
-    (fastest, least), (slowest, most) = found[0], found[-1]
-    low, high = duration_text(least.p50), duration_text(most.p50)
+    (fastest, best_latency), (slowest, worst_latency) = ranking[0], ranking[-1]
+    low, high = duration_text(best_latency.p50), duration_text(worst_latency.p50)
     if fastest != slowest:
         return f"Median latency: {low} with {fastest}, {high} with {slowest}"
     return f"Median latency: {low if low == high else f'{low} to {high}'} with {fastest}"
 
 
-def _reader(kind: Kind, run: RunFigures) -> str:
+def _describe_reader(kind: Kind, run: RunFigures) -> str:
     return _READERS.get(kind) or plural(run.count(kind), "boto3 poller")
 
 
@@ -127,8 +137,14 @@ def delivery(runs: Sequence[RunFigures]) -> str:
         return "No records were sent."
     sentences = []
     for title, counts in (
-        ("Missing records", [(each.label, each.missing.value or 0) for each in consumers]),
-        ("Duplicate deliveries", [(each.label, each.duplicates.value or 0) for each in consumers]),
+        (
+            "Missing records",
+            [(consumer.label, consumer.missing.value or 0) for consumer in consumers],
+        ),
+        (
+            "Duplicate deliveries",
+            [(consumer.label, consumer.duplicates.value or 0) for consumer in consumers],
+        ),
     ):
         if total := sum(count for _, count in counts):
             labels = dict.fromkeys(label for label, count in counts if count)
@@ -141,20 +157,23 @@ def delivery(runs: Sequence[RunFigures]) -> str:
 
 
 def fan_out_notes(runs: Sequence[RunFigures]) -> list[str]:
-    """The note about the fan-out delay, if a run drew that delay from the published figures."""
-    bases = {each.latency["p50"].basis for run in runs for each in run.consumers}
+    """Returns the note about the fan-out delay if a run sampled that delay from the published
+    distribution."""
+    bases = {consumer.latency["p50"].basis for run in runs for consumer in run.consumers}
     return [FAN_OUT_NOTE] if "calibrated" in bases else []
 
 
 def redrive_notes(run: RunFigures) -> list[str]:
     """The note about redriven records, which the dashboard omits but a report includes."""
-    counts = Counter(label for label, found in run.samples.items() for x in found if x.redriven)
+    counts = Counter(
+        label for label, samples in run.samples.items() for sample in samples if sample.redriven
+    )
     if not counts:
         return []
-    listed = ", ".join(f"{count_text(count)} for {label}" for label, count in counts.items())
+    counts_text = ", ".join(f"{count_text(count)} for {label}" for label, count in counts.items())
     return [
-        f"The p99 and the other latencies include redriven records ({listed}), which waited in the "
-        "parking lot for the fix. The dashboard's latency graphs omit them."
+        f"The p99 and the other latencies include redriven records ({counts_text}), which "
+        "waited in the parking lot for the fix. The dashboard's latency graphs omit them."
     ]
 
 
@@ -169,10 +188,15 @@ def poller_notes(run: RunFigures) -> list[str]:
 
 
 def notes(run: RunFigures) -> tuple[str, ...]:
-    return (*redrive_notes(run), *_about_the_run(run), *poller_notes(run), *_about_figures(run))
+    return (
+        *redrive_notes(run),
+        *_generate_run_notes(run),
+        *poller_notes(run),
+        *_generate_figure_notes(run),
+    )
 
 
-def _about_the_run(run: RunFigures) -> Iterable[str]:
+def _generate_run_notes(run: RunFigures) -> Iterable[str]:
     record = run.record
     clauses = record.environment.get("outside_measured_range")
     if clauses and isinstance(clauses, list | tuple) and record.target != "aws":
@@ -181,9 +205,9 @@ def _about_the_run(run: RunFigures) -> Iterable[str]:
         yield "Service delays were turned off, so the latencies are not comparable with AWS."
     if not record.complete:
         yield "The run is incomplete. Records counted as missing may still have been in transit."
-    silent = [each.label for each in run.consumers if not each.received.value]
-    if silent:
-        yield f"No samples were recorded for {', '.join(silent)}."
+    silent_labels = [consumer.label for consumer in run.consumers if not consumer.received.value]
+    if silent_labels:
+        yield f"No samples were recorded for {', '.join(silent_labels)}."
     if not run.minutes:
         yield "No metrics were recorded, so reads, iterator age and subscriptions are not shown."
     elif not run.minutes[0].comparable:
@@ -191,10 +215,10 @@ def _about_the_run(run: RunFigures) -> Iterable[str]:
     for label, samples in run.strangers.items():
         yield f"Ignored {plural(samples, 'sample')} from the unknown consumer {label!r}."
     if record.producer_failures:
-        failed = plural(record.producer_failures, "record")
-        yield f"The results exclude {failed} that the producer could not send."
+        failed_records = plural(record.producer_failures, "record")
+        yield f"The results exclude {failed_records} that the producer could not send."
     if record.resends:
-        copies = max((each.sent_twice for each in run.consumers), default=0)
+        copies = max((consumer.sent_twice for consumer in run.consumers), default=0)
         yield (
             f"The producer resent {plural(record.resends, 'record')}, which added "
             f"{plural(copies, 'extra copy', 'extra copies')} to the stream. Extra copies do not "
@@ -202,13 +226,19 @@ def _about_the_run(run: RunFigures) -> Iterable[str]:
         )
 
 
-def _about_figures(run: RunFigures) -> Iterable[str]:
-    few = [each.label for each in run.consumers if 0 < (each.received.value or 0) < FEW]
-    if few:
-        yield f"With fewer than {FEW} records, p99 equals the maximum: {', '.join(few)}."
+def _generate_figure_notes(run: RunFigures) -> Iterable[str]:
+    sparse_labels = [
+        consumer.label for consumer in run.consumers if 0 < (consumer.received.value or 0) < FEW
+    ]
+    if sparse_labels:
+        yield f"With fewer than {FEW} records, p99 equals the maximum: {', '.join(sparse_labels)}."
     ratios = [
-        *(each.surfaced_throttles.ratio for each in run.consumers if each.surfaced_throttles),
-        *(each.mean.ratio for each in run.minutes if each.name == THROTTLED),
+        *(
+            consumer.surfaced_throttles.ratio
+            for consumer in run.consumers
+            if consumer.surfaced_throttles
+        ),
+        *(metric.mean.ratio for metric in run.minutes if metric.name == THROTTLED),
     ]
     if run.record.target != "aws" and any(ratio and ratio > 1.5 for ratio in ratios):
         yield (
@@ -217,8 +247,10 @@ def _about_figures(run: RunFigures) -> Iterable[str]:
         )
     if run.record.target == "aws":
         yield "Latency includes any clock skew between Kinesis and the consumer."
-    received = [each for samples in run.samples.values() for each in samples]
-    differences = [each.arrival_to_receive_ms for each in received]
-    smallest_ms = min([*differences, *(each.send_to_arrival_ms for each in received)], default=0)
+    all_samples = [sample for samples in run.samples.values() for sample in samples]
+    differences = [sample.arrival_to_receive_ms for sample in all_samples]
+    smallest_ms = min(
+        [*differences, *(sample.send_to_arrival_ms for sample in all_samples)], default=0
+    )
     if smallest_ms < 0:
         yield f"Some latencies are negative: the clock skew is at least {ms_text(-smallest_ms)} ms."
