@@ -66,20 +66,20 @@ class Alarm:
     """CloudFormation's ``TreatMissingData``."""
 
     def __str__(self) -> str:
-        over = f"{self.metric.stat} {_COMPARISONS[self.comparison][0]} {self.threshold:,g}"
-        return f"{self.name}: {over} in {self.breaching} of {self.of_last} periods"
+        condition = f"{self.metric.stat} {_COMPARISONS[self.comparison][0]} {self.threshold:,g}"
+        return f"{self.name}: {condition} in {self.breaching} of {self.of_last} periods"
 
     def history(self, metrics: Recorded) -> list[str]:
         """Returns the state after each period, following "Evaluating an alarm" in the CloudWatch
         User Guide. Unlike CloudWatch, it does not look at earlier periods when data is missing."""
-        found, state = metrics.points(self.metric), "INSUFFICIENT_DATA"
+        points, state = metrics.points(self.metric), "INSUFFICIENT_DATA"
         breaches: list[bool | None] = []
         states = []
         for minute in range(0, metrics.minutes, max(1, self.metric.period_s // 60)):
-            breaches.append(self._breaches(found.get(minute)))
-            known = [each for each in breaches[-self.of_last :] if each is not None]
-            if known:
-                state = "ALARM" if known.count(True) >= self.breaching else "OK"
+            breaches.append(self._breaches(points.get(minute)))
+            known_breaches = [breach for breach in breaches[-self.of_last :] if breach is not None]
+            if known_breaches:
+                state = "ALARM" if known_breaches.count(True) >= self.breaching else "OK"
             elif self.missing != "ignore":
                 state = "INSUFFICIENT_DATA"
             states.append(state)
@@ -87,13 +87,13 @@ class Alarm:
 
     def episodes(self, metrics: Recorded) -> list[range]:
         """Returns the minutes of each uninterrupted time in the ALARM state."""
-        step, start, found = max(1, self.metric.period_s // 60), 0, []
+        step, start, episodes = max(1, self.metric.period_s // 60), 0, []
         for state, periods in groupby(self.history(metrics)):
             end = min(start + step * len(list(periods)), metrics.minutes)
             if state == "ALARM":
-                found.append(range(start, end))
+                episodes.append(range(start, end))
             start = end
-        return found
+        return episodes
 
     def _breaches(self, value: float | None) -> bool | None:
         if value is not None:
@@ -113,7 +113,7 @@ class Dashboard:
     def metrics(self) -> list[Metric]:
         lines = (line for widget in self.widgets for line in widget.lines)
         return [line.metric for line in lines if line.metric] + [
-            each.metric for each in self.alarms
+            alarm.metric for alarm in self.alarms
         ]
 
 
@@ -130,7 +130,7 @@ def read_dashboard(assembly: Path, name: str | None = None) -> Dashboard:
     alarms = [
         parse_alarm(resolver.name(stack, logical_id), properties)
         for stack, logical_id, properties in resolver.of(
-            "AWS::CloudWatch::Alarm", wanted=lambda _, given: "MetricName" in given
+            "AWS::CloudWatch::Alarm", wanted=lambda _, properties: "MetricName" in properties
         )
     ]
     if not bodies:
@@ -145,28 +145,30 @@ def read_dashboard(assembly: Path, name: str | None = None) -> Dashboard:
 
 
 def parse_widgets(body: str) -> tuple[Widget, ...]:
-    widgets = [_widget(each, each["properties"]) for each in json.loads(body)["widgets"]]
-    return tuple(sorted(widgets, key=lambda each: (each.y, each.x)))
+    widgets = [
+        _parse_widget(widget, widget["properties"]) for widget in json.loads(body)["widgets"]
+    ]
+    return tuple(sorted(widgets, key=lambda widget: (widget.y, widget.x)))
 
 
-def _widget(given: Mapping[str, Any], properties: Mapping[str, Any]) -> Widget:
+def _parse_widget(widget: Mapping[str, Any], properties: Mapping[str, Any]) -> Widget:
     return Widget(
-        kind=given["type"],
+        kind=widget["type"],
         title=properties.get("title", ""),
-        x=given.get("x", 0),
-        y=given.get("y", 0),
-        width=given.get("width", 6),
-        height=given.get("height", 6),
-        lines=tuple(_line(each, properties) for each in properties.get("metrics", ())),
+        x=widget.get("x", 0),
+        y=widget.get("y", 0),
+        width=widget.get("width", 6),
+        height=widget.get("height", 6),
+        lines=tuple(_parse_line(entry, properties) for entry in properties.get("metrics", ())),
         markdown=properties.get("markdown", ""),
         alarm_names=tuple(arn.partition(":alarm:")[2] for arn in properties.get("alarms", ())),
     )
 
 
-def _line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
+def _parse_line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
     """Parses an entry of ``metrics``: a namespace, a name, dimension pairs and options. An
     expression has only options."""
-    names = [each for each in entry if isinstance(each, str)]
+    names = [element for element in entry if isinstance(element, str)]
     options = {**widget, **(entry[-1] if isinstance(entry[-1], Mapping) else {})}
     metric = None
     if names:
@@ -190,8 +192,11 @@ def _line(entry: Sequence[Any], widget: Mapping[str, Any]) -> Line:
 
 def parse_alarm(name: str, properties: Mapping[str, Any]) -> Alarm:
     """Parses the properties of an ``AWS::CloudWatch::Alarm`` on a single metric."""
-    pairs = ((each["Name"], str(each["Value"])) for each in properties.get("Dimensions", ()))
-    of_last = int(properties["EvaluationPeriods"])
+    pairs = (
+        (dimension["Name"], str(dimension["Value"]))
+        for dimension in properties.get("Dimensions", ())
+    )
+    evaluation_periods = int(properties["EvaluationPeriods"])
     return Alarm(
         name=name,
         metric=Metric(
@@ -203,7 +208,7 @@ def parse_alarm(name: str, properties: Mapping[str, Any]) -> Alarm:
         ),
         comparison=properties["ComparisonOperator"],
         threshold=float(properties["Threshold"]),
-        breaching=int(properties.get("DatapointsToAlarm", of_last)),
-        of_last=of_last,
+        breaching=int(properties.get("DatapointsToAlarm", evaluation_periods)),
+        of_last=evaluation_periods,
         missing=properties.get("TreatMissingData", "missing"),
     )

@@ -30,8 +30,8 @@ class Metric:
     period_s: int = 60
 
     def __str__(self) -> str:
-        where = ", ".join(f"{name}={value}" for name, value in self.dimensions)
-        return f"{self.stat} of {self.namespace} {self.name} ({where})"
+        dimensions = ", ".join(f"{name}={value}" for name, value in self.dimensions)
+        return f"{self.stat} of {self.namespace} {self.name} ({dimensions})"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,14 +48,14 @@ class Recorded:
         """Returns the statistic of each period. As in CloudWatch, the dimensions must match
         exactly, and a period with a negative value has no percentiles. Raises ``LabError`` for an
         unsupported statistic."""
-        name = (metric.namespace, metric.name, metric.dimensions)
+        metric_key = (metric.namespace, metric.name, metric.dimensions)
         minutes = max(1, metric.period_s // 60)
         groups: defaultdict[int, list[MinuteStatistic]] = defaultdict(list)
         for row in self.rows:
-            if (row.namespace, row.name, row.dimensions) == name:
+            if (row.namespace, row.name, row.dimensions) == metric_key:
                 groups[row.minute // minutes * minutes].append(row)
         return {
-            minute: _value(rows, metric.stat)
+            minute: _compute_statistic(rows, metric.stat)
             for minute, rows in sorted(groups.items())
             if not (metric.stat.startswith("p") and any(row.minimum < 0 for row in rows))
         }
@@ -65,7 +65,7 @@ class Recorded:
         return minute + max(1, period_s // 60) <= self.minutes - self.partial_minutes
 
 
-def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
+def _compute_statistic(rows: Sequence[MinuteStatistic], stat: str) -> float:
     match stat:
         case "Sum":
             return sum(row.sum for row in rows)
@@ -80,64 +80,68 @@ def _value(rows: Sequence[MinuteStatistic], stat: str) -> float:
     if not stat.startswith("p") or not stat[1:].replace(".", "", 1).isdigit():
         raise LabError(f"the statistic {stat} is not supported in the preview")
     # A row omits its individual values if they are all equal.
-    kept = (row.values or [row.minimum] * row.count for row in rows)
-    return percentile(sorted(chain.from_iterable(kept)), float(stat[1:]))
+    row_values = (row.values or [row.minimum] * row.count for row in rows)
+    return percentile(sorted(chain.from_iterable(row_values)), float(stat[1:]))
 
 
 def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recorded:
     """Reads the metrics of a saved run, with the dimensions that the dashboard uses."""
     run = read_run(folder)
-    renamed = _dashboard_dimensions(run, read_supported(assembly))
+    dimension_map = _map_dimensions(run, read_supported(assembly))
     rows = [
-        replace(row, dimensions=renamed.get(row.dimensions, row.dimensions))
+        replace(row, dimensions=dimension_map.get(row.dimensions, row.dimensions))
         for row in run.statistics
     ]
     names = {row.name for row in rows}
-    lacking = [each for each in wanted if each.name not in names]
-    start_ms, full = minute_zero_ms(run), full_minutes(run)
-    rows += per_minute(_sampled(run, lacking), start_ms)
-    last = max((row.minute for row in rows), default=0)
-    minutes = max(last + 1, round(run.record.seconds / 60))
-    partial = minutes - (full.stop if full else 0)
-    return Recorded(rows=rows, start_ms=start_ms, minutes=minutes, partial_minutes=partial)
+    missing_metrics = [metric for metric in wanted if metric.name not in names]
+    start_ms, whole_minutes = minute_zero_ms(run), full_minutes(run)
+    rows += per_minute(_derive_latency_metrics(run, missing_metrics), start_ms)
+    last_minute = max((row.minute for row in rows), default=0)
+    minutes = max(last_minute + 1, round(run.record.seconds / 60))
+    partial_minutes = minutes - (whole_minutes.stop if whole_minutes else 0)
+    return Recorded(rows=rows, start_ms=start_ms, minutes=minutes, partial_minutes=partial_minutes)
 
 
-def _dashboard_dimensions(run: Run, template: Template) -> dict[Dimensions, Dimensions]:
+def _map_dimensions(run: Run, template: Template) -> dict[Dimensions, Dimensions]:
     """Maps the dimensions of the run's functions and mappings to those of the dashboard.
 
     A mapping's UUID and a generated function name differ between accounts. A function that the
     template does not name is therefore found by its ``LABEL`` variable.
     """
-    by_name = {mapping.function: mapping for mapping in template.mappings}
-    by_label = {
-        function.environment.get("LABEL"): by_name.get(function.name)
+    mappings_by_name = {mapping.function: mapping for mapping in template.mappings}
+    mappings_by_label = {
+        function.environment.get("LABEL"): mappings_by_name.get(function.name)
         for function in template.functions
     }
-    renamed: dict[Dimensions, Dimensions] = {}
+    dimension_map: dict[Dimensions, Dimensions] = {}
     for consumer in run.record.consumers:
         if not consumer.function or not consumer.mapping_uuid:
             continue
-        if mapping := by_name.get(consumer.function) or by_label.get(consumer.label):
-            for name, saved, shown in (
+        if mapping := mappings_by_name.get(consumer.function) or mappings_by_label.get(
+            consumer.label
+        ):
+            for name, run_value, dashboard_value in (
                 ("FunctionName", consumer.function, mapping.function),
                 ("EventSourceMappingUUID", consumer.mapping_uuid, mapping.uuid),
             ):
-                renamed[((name, saved),)] = ((name, shown),)
-    return renamed
+                dimension_map[((name, run_value),)] = ((name, dashboard_value),)
+    return dimension_map
 
 
-def _sampled(run: Run, lacking: Iterable[Metric]) -> Iterable[Datum]:
+def _derive_latency_metrics(run: Run, missing_metrics: Iterable[Metric]) -> Iterable[Datum]:
     """Derives the latency metrics from the samples, because simulated functions do not publish
     them. Like the deployed functions, it leaves out redriven records."""
-    where = {(each.name, dict(each.dimensions).get("label")): each for each in lacking}
+    metrics_by_key = {
+        (metric.name, dict(metric.dimensions).get("label")): metric for metric in missing_metrics
+    }
     for sample in run.samples:
-        for name, taken_ms in (
+        for name, latency_ms in (
             ("ArrivalToReceive", sample.arrival_to_receive_ms),
             ("SendToArrival", sample.send_to_arrival_ms),
         ):
-            if not sample.redriven and (metric := where.get((name, sample.label))):
-                named = (metric.namespace, metric.name, metric.dimensions)
-                yield Datum(*named, taken_ms, sample.recv_ms, "Milliseconds")
+            if not sample.redriven and (metric := metrics_by_key.get((name, sample.label))):
+                metric_key = (metric.namespace, metric.name, metric.dimensions)
+                yield Datum(*metric_key, latency_ms, sample.recv_ms, "Milliseconds")
 
 
 MAX_MINUTES = 180
@@ -157,42 +161,44 @@ def local_metrics(
     so embedded metrics are read from the functions' logs instead.
     """
     start_ms = (now_ms // 60_000 - minutes) * 60_000
-    rows = per_minute(_embedded(client("logs"), start_ms), start_ms)
-    known = {(row.namespace, row.name, row.dimensions) for row in rows}
-    names = {(each.namespace, each.name, each.dimensions) for each in wanted} - known
-    for name in sorted(names):
-        rows += _counted(client("cloudwatch"), name, start_ms, now_ms)
-    first = max(0, min((row.minute for row in rows), default=0) - 1)
+    rows = per_minute(_read_embedded_metrics(client("logs"), start_ms), start_ms)
+    embedded_keys = {(row.namespace, row.name, row.dimensions) for row in rows}
+    missing_keys = {
+        (metric.namespace, metric.name, metric.dimensions) for metric in wanted
+    } - embedded_keys
+    for metric_key in sorted(missing_keys):
+        rows += _fetch_statistics(client("cloudwatch"), metric_key, start_ms, now_ms)
+    first_minute = max(0, min((row.minute for row in rows), default=0) - 1)
     return Recorded(
-        rows=[replace(row, minute=row.minute - first) for row in rows],
-        start_ms=start_ms + first * 60_000,
-        minutes=minutes + 1 - first,
+        rows=[replace(row, minute=row.minute - first_minute) for row in rows],
+        start_ms=start_ms + first_minute * 60_000,
+        minutes=minutes + 1 - first_minute,
         partial_minutes=1,
     )
 
 
-def _embedded(logs: Any, start_ms: float) -> Iterable[Datum]:
+def _read_embedded_metrics(logs: Any, start_ms: float) -> Iterable[Datum]:
     for page in logs.get_paginator("describe_log_groups").paginate():
         for group in page["logGroups"]:
-            asked = {"logGroupName": group["logGroupName"], "startTime": int(start_ms)}
-            for answer in logs.get_paginator("filter_log_events").paginate(**asked):
-                for event in answer["events"]:
+            request = {"logGroupName": group["logGroupName"], "startTime": int(start_ms)}
+            for response in logs.get_paginator("filter_log_events").paginate(**request):
+                for event in response["events"]:
                     yield from embedded_data(event["message"])
 
 
-def _counted(
-    cloudwatch: Any, name: tuple[str, str, Dimensions], start_ms: float, now_ms: float
+def _fetch_statistics(
+    cloudwatch: Any, metric_key: tuple[str, str, Dimensions], start_ms: float, now_ms: float
 ) -> Iterable[MinuteStatistic]:
-    answer = cloudwatch.get_metric_statistics(
-        Namespace=name[0],
-        MetricName=name[1],
-        Dimensions=[{"Name": key, "Value": value} for key, value in name[2]],
+    response = cloudwatch.get_metric_statistics(
+        Namespace=metric_key[0],
+        MetricName=metric_key[1],
+        Dimensions=[{"Name": key, "Value": value} for key, value in metric_key[2]],
         StartTime=datetime.fromtimestamp(start_ms / 1000, UTC),
         EndTime=datetime.fromtimestamp(now_ms / 1000 + 60, UTC),
         Period=60,
         Statistics=["Sum", "SampleCount", "Minimum", "Maximum"],
     )
-    for each in answer["Datapoints"]:
-        minute = int((each["Timestamp"].timestamp() * 1000 - start_ms) // 60_000)
-        counts = (each["Sum"], int(each["SampleCount"]), each["Minimum"], each["Maximum"])
-        yield MinuteStatistic(*name, minute, *counts)
+    for point in response["Datapoints"]:
+        minute = int((point["Timestamp"].timestamp() * 1000 - start_ms) // 60_000)
+        statistics = (point["Sum"], int(point["SampleCount"]), point["Minimum"], point["Maximum"])
+        yield MinuteStatistic(*metric_key, minute, *statistics)
