@@ -30,7 +30,7 @@ from shardlane_lab.metric import Datum, Observer, dimensions
 
 LOCAL_REGION = "us-east-1"
 LOCAL_ACCOUNT = "000000000000"
-"""No real account has this ID."""
+"""The ID of the local account. No real account has this ID."""
 
 
 MS_PER_HOUR = 3_600_000.0
@@ -130,20 +130,22 @@ def steps_to(current: Iterable[HashKeyRange], count: int) -> list[ReshardStep]:
     starts = [target.start for target in even_ranges(count)]
     steps: list[ReshardStep] = []
     pieces: list[HashKeyRange] = []
-    for keys in current:
-        rest = keys
-        for at in starts[bisect_right(starts, keys.start) : bisect_right(starts, keys.end)]:
-            steps.append(split(rest, at))
-            piece, rest = steps[-1].children
+    for key_range in current:
+        remaining_range = key_range
+        for split_key in starts[
+            bisect_right(starts, key_range.start) : bisect_right(starts, key_range.end)
+        ]:
+            steps.append(split(remaining_range, split_key))
+            piece, remaining_range = steps[-1].children
             pieces.append(piece)
-        pieces.append(rest)
-    wanted, grown = set(starts), pieces[0]
+        pieces.append(remaining_range)
+    target_starts, merged_range = set(starts), pieces[0]
     for piece in pieces[1:]:
-        if piece.start in wanted:
-            grown = piece
+        if piece.start in target_starts:
+            merged_range = piece
         else:
-            steps.append(merge(grown, piece))
-            (grown,) = steps[-1].children
+            steps.append(merge(merged_range, piece))
+            (merged_range,) = steps[-1].children
     return steps
 
 
@@ -220,8 +222,8 @@ class Stream:
     def settle(self, now_ms: float) -> None:
         """Applies the changes that are due at ``now_ms``."""
         while self._changes and self._changes[0].due_ms <= now_ms:
-            due = self._changes.pop(0)
-            due.apply(due.due_ms)
+            change = self._changes.pop(0)
+            change.apply(change.due_ms)
         if self._leaving and min(self._leaving) <= now_ms:
             for name, consumer in list(self.consumers.items()):
                 if consumer.gone_ms is not None and consumer.gone_ms <= now_ms:
@@ -250,33 +252,37 @@ class Stream:
     # --- shards -----------------------------------------------------------------------------
 
     def add_even_shards(self, count: int, now_ms: float) -> None:
-        for keys in even_ranges(count):
-            self._add(keys, int(now_ms), ())
-        self._index_open()
+        for key_range in even_ranges(count):
+            self._add_shard(key_range, int(now_ms), ())
+        self._index_open_shards()
 
     def reshard(self, steps: Sequence[ReshardStep], now_ms: float) -> None:
         """Closes the parent shards, opens their children, and wakes the readers of the parents."""
-        before = self.open_shards
-        by_keys = {shard.keys: shard for shard in before}
+        previous_shards = self.open_shards
+        shards_by_range = {shard.keys: shard for shard in previous_shards}
         for step in steps:
-            parents = tuple(by_keys[keys] for keys in step.parents)
+            parents = tuple(shards_by_range[key_range] for key_range in step.parents)
             born_ms = max(int(now_ms), *(parent.born_ms + 1 for parent in parents))
-            children = [self._add(keys, born_ms, parents) for keys in step.children]
+            children = [self._add_shard(key_range, born_ms, parents) for key_range in step.children]
             for parent in parents:
                 parent.close(now_ms, children)
-            by_keys.update((child.keys, child) for child in children)
-        self._index_open()
-        for shard in before:
+            shards_by_range.update((child.keys, child) for child in children)
+        self._index_open_shards()
+        for shard in previous_shards:
             if not shard.open:
                 shard.notify()
 
-    def _add(self, keys: HashKeyRange, born_ms: int, parents: tuple[Shard, ...]) -> Shard:
-        shard = Shard(len(self.shards), keys, born_ms, self._limits, self._random, parents)
+    def _add_shard(
+        self, key_range: HashKeyRange, born_ms: int, parents: tuple[Shard, ...]
+    ) -> Shard:
+        shard = Shard(len(self.shards), key_range, born_ms, self._limits, self._random, parents)
         self.shards.append(shard)
         return shard
 
-    def _index_open(self) -> None:
-        self.open_shards = sorted((s for s in self.shards if s.open), key=lambda s: s.keys.start)
+    def _index_open_shards(self) -> None:
+        self.open_shards = sorted(
+            (shard for shard in self.shards if shard.open), key=lambda shard: shard.keys.start
+        )
         self._open_starts = [shard.keys.start for shard in self.open_shards]
 
     def next_shard(self) -> Shard:
@@ -303,8 +309,12 @@ class Stream:
 
     def listed(self, now_ms: float, after: str = "") -> list[Shard]:
         """Returns the unexpired shards that follow the shard ID ``after``."""
-        first = full_shard_id(after)
-        return [s for s in self.shards if s.shard_id > first and not self.expired(s, now_ms)]
+        after_id = full_shard_id(after)
+        return [
+            shard
+            for shard in self.shards
+            if shard.shard_id > after_id and not self.expired(shard, now_ms)
+        ]
 
     def trim(self, now_ms: float) -> None:
         """Removes the expired records from every shard."""
@@ -322,7 +332,7 @@ class Stream:
         instead of the configured URL.
         """
         settings = self.settings
-        shown: dict[str, Any] = {
+        description: dict[str, Any] = {
             "StreamName": self.name,
             "StreamARN": self.arn,
             "StreamStatus": self.status,
@@ -332,7 +342,7 @@ class Stream:
             "EnhancedMonitoring": [{"ShardLevelMetrics": list(settings.shard_metrics)}],
             "EncryptionType": settings.encryption,
         }
-        return shown if settings.key_id is None else shown | {"KeyId": settings.key_id}
+        return description if settings.key_id is None else description | {"KeyId": settings.key_id}
 
 
 _ARN = re.compile(r"(arn:[^:]+:kinesis:[^:]*:\d{12}:stream/([^/]+))(?:/consumer/([^:/]+):(\d+))?")
@@ -351,21 +361,21 @@ Request = Mapping[str, Any]
 # --- tokens -----------------------------------------------------------------------------------
 
 
-def _sealed(*values: Any) -> str:
+def _encode_token(*values: Any) -> str:
     """Encodes the values as an opaque token with a checksum."""
     payload = orjson.dumps(values)
     return base64.b64encode(zlib.crc32(payload).to_bytes(4, "big") + payload).decode("ascii")
 
 
-def _opened(text: str) -> list[Any]:
-    """Decodes a token. Returns an empty list if ``_sealed`` did not create it."""
+def _decode_token(text: str) -> list[Any]:
+    """Decodes a token. Returns an empty list if ``_encode_token`` did not create it."""
     try:
-        raw = base64.b64decode(text, validate=True)
+        token_bytes = base64.b64decode(text, validate=True)
     except ValueError:
         return []
-    if len(raw) < 5 or zlib.crc32(raw[4:]).to_bytes(4, "big") != raw[:4]:
+    if len(token_bytes) < 5 or zlib.crc32(token_bytes[4:]).to_bytes(4, "big") != token_bytes[:4]:
         return []
-    values: list[Any] = orjson.loads(raw[4:])
+    values: list[Any] = orjson.loads(token_bytes[4:])
     return values
 
 
@@ -385,7 +395,7 @@ class ShardIterator:
     """Makes the iterator in each response unique, as it is on AWS."""
 
     def text(self) -> str:
-        return _sealed(self.generation, self.shard, self.index, self.issued_ms, self.serial)
+        return _encode_token(self.generation, self.shard, self.index, self.issued_ms, self.serial)
 
 
 def shard_iterator(text: str) -> ShardIterator:
@@ -393,7 +403,7 @@ def shard_iterator(text: str) -> ShardIterator:
 
     Raises ``InvalidArgumentException`` for an iterator that this model did not issue.
     """
-    values = _opened(text.strip('"'))
+    values = _decode_token(text.strip('"'))
     if not values or not isinstance(values[0], int):
         raise errors.invalid_argument("Invalid ShardIterator.")
     return ShardIterator(*values)
@@ -411,13 +421,15 @@ class Page:
     options: dict[str, Any]
 
     def text(self) -> str:
-        return _sealed(self.operation, self.generation, self.after, self.issued_ms, self.options)
+        return _encode_token(
+            self.operation, self.generation, self.after, self.issued_ms, self.options
+        )
 
 
 def page(text: str, operation: str) -> Page:
     """Decodes a ``NextToken``. Raises ``InvalidArgumentException`` if it is malformed or belongs to
     another operation."""
-    values = _opened(text)
+    values = _decode_token(text)
     if not values or not isinstance(values[0], str):
         raise errors.invalid_argument("The NextToken is invalid.")
     if values[0] != operation:
@@ -496,7 +508,8 @@ class Account:
         return None if stream.gone else stream
 
     def usable_stream(self, request: Request, now_ms: float) -> Stream:
-        """Returns the stream for a read or write. A CREATING or DELETING stream is not found."""
+        """Returns the stream for a read or write. Raises ``ResourceNotFoundException`` if it is
+        missing, CREATING or DELETING."""
         stream = self.stream(request, now_ms)
         if not stream.usable:
             raise self.no_stream(stream.name)
@@ -515,11 +528,12 @@ class Account:
 
     def settled_streams(self, now_ms: float) -> list[Stream]:
         """Returns the existing streams, sorted by name as in ListStreams."""
-        found = (self.existing(name, now_ms) for name in sorted(self.streams))
-        return [stream for stream in found if stream is not None]
+        streams = (self.existing(name, now_ms) for name in sorted(self.streams))
+        return [stream for stream in streams if stream is not None]
 
     def shard(self, stream: Stream, shard_id: str, now_ms: float) -> Shard:
-        """Raises ``ResourceNotFoundException`` if the shard does not exist or has expired."""
+        """Returns the shard. Raises ``ResourceNotFoundException`` if it does not exist or has
+        expired."""
         shard = stream.shard_named(shard_id)
         if shard is None or stream.expired(shard, now_ms):
             raise errors.not_found(
@@ -556,21 +570,23 @@ class Account:
                 request = orjson.loads(request)
         if not isinstance(request, Mapping):
             return Site(operation)
-        texts = {name: value for name, value in request.items() if isinstance(value, str)}
-        if "ShardIterator" in texts:
-            return self._iterator_site(operation, texts["ShardIterator"])
-        arns = (texts.get(name, "") for name in ("ConsumerARN", "ResourceARN", "StreamARN"))
+        string_fields = {name: value for name, value in request.items() if isinstance(value, str)}
+        if "ShardIterator" in string_fields:
+            return self._find_iterator_site(operation, string_fields["ShardIterator"])
+        arns = (string_fields.get(name, "") for name in ("ConsumerARN", "ResourceARN", "StreamARN"))
         match = _ARN.fullmatch(next(filter(None, arns), ""))
         stream, consumer = (match[2], match[3]) if match else (None, None)
-        shards = (texts.get(name) for name in ("ShardId", "ShardToSplit", "ShardToMerge"))
+        shard_ids = (
+            string_fields.get(name) for name in ("ShardId", "ShardToSplit", "ShardToMerge")
+        )
         return Site(
             operation,
-            stream or texts.get("StreamName"),
-            next(filter(None, shards), None),
-            consumer or texts.get("ConsumerName"),
+            stream or string_fields.get("StreamName"),
+            next(filter(None, shard_ids), None),
+            consumer or string_fields.get("ConsumerName"),
         )
 
-    def _iterator_site(self, operation: str, text: str) -> Site:
+    def _find_iterator_site(self, operation: str, text: str) -> Site:
         try:
             iterator = shard_iterator(text)
         except errors.ServiceError:
@@ -588,33 +604,33 @@ class Account:
         rates = self.limits.calls_per_s
         if rates is None or operation not in rates:
             return
-        calls = self._calls.get(operation)
-        if calls is None:
-            calls = self._calls[operation] = limiter(rates[operation])
-        if not calls.allows(now_ms, 1):
+        bucket = self._calls.get(operation)
+        if bucket is None:
+            bucket = self._calls[operation] = limiter(rates[operation])
+        if not bucket.allows(now_ms, 1):
             raise errors.limit_exceeded(f"Rate exceeded for {operation} of account {self.account}.")
-        calls.charge(now_ms, 1)
+        bucket.charge(now_ms, 1)
 
     def room_for(self, size_bytes: int, now_ms: float) -> None:
         """Raises ``LocalKinesisMemoryFull`` if ``size_bytes`` more would exceed the memory cap,
         even after expired records are removed from all streams."""
-        cap = self.limits.memory_bytes
-        if cap is None or self.held_bytes + size_bytes <= cap:
+        max_bytes = self.limits.memory_bytes
+        if max_bytes is None or self.held_bytes + size_bytes <= max_bytes:
             return
         for stream in self.streams.values():
             stream.trim(now_ms)
         self.held_bytes = sum(stream.held_bytes for stream in self.streams.values())
-        if self.held_bytes + size_bytes > cap:
-            raise errors.memory_full(self.held_bytes, cap)
+        if self.held_bytes + size_bytes > max_bytes:
+            raise errors.memory_full(self.held_bytes, max_bytes)
 
     def check_shard_room(self, more: int) -> None:
         """Raises ``LimitExceededException`` if ``more`` additional open shards would exceed the
         account's limit."""
-        limit, present = self.limits.shards_per_account, self.open_shard_count
-        if limit is not None and present + more > limit:
+        limit, count = self.limits.shards_per_account, self.open_shard_count
+        if limit is not None and count + more > limit:
             raise errors.limit_exceeded(
                 f"This request would exceed the shard limit for the account {self.account} in "
-                f"{self.region}. Current shard count for the account: {present}. Limit: {limit}. "
+                f"{self.region}. Current shard count for the account: {count}. Limit: {limit}. "
                 f"Number of additional shards that would have resulted from this request: {more}. "
                 f"Refer to the AWS Service Limits page "
                 f"(https://docs.aws.amazon.com/general/latest/gr/aws_service_limits.html) for "
@@ -631,7 +647,9 @@ class Account:
         """Publishes metrics in the namespace ``AWS/Kinesis``, with ``names`` as dimensions."""
         if self._observer is not None:
             for name, value in values.items():
-                unit = next((unit for end, unit in _UNITS.items() if name.endswith(end)), "Count")
+                unit = next(
+                    (unit for suffix, unit in _UNITS.items() if name.endswith(suffix)), "Count"
+                )
                 datum = Datum("AWS/Kinesis", name, dimensions(**names), value, now_ms, unit)
                 self._observer(datum)
 
@@ -652,14 +670,14 @@ class Call:
     def next_page(self) -> Page:
         """Decodes the request's ``NextToken``. Raises ``ExpiredNextTokenException`` if it is older
         than ``token_life_s``."""
-        found = page(self.request["NextToken"], self.operation)
-        life_s, age_s = self.account.limits.token_life_s, (self.now_ms - found.issued_ms) / 1000
-        if life_s is not None and age_s > life_s:
+        token = page(self.request["NextToken"], self.operation)
+        lifetime_s, age_s = self.account.limits.token_life_s, (self.now_ms - token.issued_ms) / 1000
+        if lifetime_s is not None and age_s > lifetime_s:
             raise errors.expired_token(
-                f"The NextToken was issued {int(age_s)} s ago and expired after {life_s:g} s. "
+                f"The NextToken was issued {int(age_s)} s ago and expired after {lifetime_s:g} s. "
                 "Restart the listing."
             )
-        return found
+        return token
 
     def check_dry_run(self) -> None:
         """Raises ``DryRunOperationException`` if the request sets ``DryRun``. Call this after all

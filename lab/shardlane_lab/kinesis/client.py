@@ -48,7 +48,7 @@ class InProcessKinesis:
         if before_ms:
             await asyncio.sleep(before_ms / 1000)
         try:
-            answer = self._model.call(
+            response = self._model.call(
                 operation, request, self._wall_ms(), self._caller, before_ms + after_ms
             )
         finally:
@@ -56,7 +56,7 @@ class InProcessKinesis:
                 await asyncio.sleep(after_ms / 1000)
         if self._model.loses_answer(operation, request):
             raise ConnectionResetError(_CUT)
-        return answer
+        return response
 
     def subscribe(self, request: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
         """Opens a subscription and returns its events. A rejected call raises ``ServiceError``
@@ -65,17 +65,17 @@ class InProcessKinesis:
         The iteration ends with the subscription, and raises ``ServiceError`` for an exception
         event. To unsubscribe earlier, call the iterator's ``aclose``.
         """
-        late_ms, _ = self._model.timing(SUBSCRIBE, request)
+        delay_ms, _ = self._model.timing(SUBSCRIBE, request)
         subscription = self._model.subscribe(request, self._wall_ms(), self._caller)
-        return self._events(subscription, late_ms)
+        return self._iter_events(subscription, delay_ms)
 
-    async def _events(
-        self, subscription: Subscription, late_ms: float
+    async def _iter_events(
+        self, subscription: Subscription, delay_ms: float
     ) -> AsyncGenerator[dict[str, Any], None]:
-        changed = asyncio.Event()
-        subscription.on_change = changed.set
+        change_event = asyncio.Event()
+        subscription.on_change = change_event.set
         try:
-            await asyncio.sleep(late_ms / 1000)
+            await asyncio.sleep(delay_ms / 1000)
             if subscription.first_fault is not None:
                 raise subscription.first_fault.exception()
             while not subscription.ended:
@@ -83,13 +83,15 @@ class InProcessKinesis:
                 event = subscription.next_event(now_ms)
                 if event is None:
                     if not subscription.ended:
-                        await changed_within(changed, subscription.next_due_ms(now_ms) - now_ms)
+                        await changed_within(
+                            change_event, subscription.next_due_ms(now_ms) - now_ms
+                        )
                     continue
                 fault = subscription.fault
                 if fault is None or fault.kind is FaultKind.CUT_BETWEEN_FRAMES:
                     yield shown(event)
                 if fault is not None:
-                    await _suffer(fault, subscription, changed)
+                    await _simulate_fault(fault, subscription, change_event)
                     return
             if subscription.error is not None:
                 raise subscription.error
@@ -97,14 +99,16 @@ class InProcessKinesis:
             subscription.close()
 
 
-async def _suffer(fault: Fault, subscription: Subscription, changed: asyncio.Event) -> None:
+async def _simulate_fault(
+    fault: Fault, subscription: Subscription, change_event: asyncio.Event
+) -> None:
     """Reproduces a subscription fault as a client sees it: an error, a hang or a clean end."""
     if fault.kind is FaultKind.TRUNCATED_FRAME:
         return
     if fault.kind is FaultKind.SILENCE:
         # The client is not notified, even when the subscription ends.
         while not subscription.ended:
-            await changed_within(changed, float("inf"))
+            await changed_within(change_event, float("inf"))
         await asyncio.Event().wait()
     if fault.kind is FaultKind.EXCEPTION_FRAME:
         raise fault.exception()

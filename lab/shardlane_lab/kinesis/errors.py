@@ -48,7 +48,8 @@ def dry_run() -> ServiceError:
 
 
 def memory_full(held_bytes: int, cap_bytes: int) -> ServiceError:
-    """Returns an error that AWS does not have. Its name shows that it is not a service quota."""
+    """Returns the error for a write that would exceed the local memory cap. AWS has no such error,
+    and its name shows that it is not a service quota."""
     return ServiceError(
         "LocalKinesisMemoryFull",
         f"The local Kinesis holds {held_bytes} bytes of records, and the limit is {cap_bytes}: "

@@ -47,20 +47,20 @@ def register_stream_consumer(call: Call) -> dict[str, Any]:
 
 def _check_consumer_limits(call: Call, stream: Stream) -> None:
     limits = call.account.limits
-    most, most_creating = limits.consumers_per_stream, limits.creating_consumers
-    if most is not None and len(stream.consumers) >= most:
+    max_count, max_creating = limits.consumers_per_stream, limits.creating_consumers
+    if max_count is not None and len(stream.consumers) >= max_count:
         raise errors.limit_exceeded(
-            f"This request would exceed the limit of {most} registered consumers of stream "
+            f"This request would exceed the limit of {max_count} registered consumers of stream "
             f"{stream.name}."
         )
-    creating = sum(
+    creating_count = sum(
         consumer.status(call.now_ms) == "CREATING"
-        for each in call.account.streams.values()
-        for consumer in each.consumers.values()
+        for account_stream in call.account.streams.values()
+        for consumer in account_stream.consumers.values()
     )
-    if most_creating is not None and creating >= most_creating:
+    if max_creating is not None and creating_count >= max_creating:
         raise errors.limit_exceeded(
-            f"At most {most_creating} consumers may be in status CREATING at once."
+            f"At most {max_creating} consumers may be in status CREATING at once."
         )
 
 
@@ -71,21 +71,21 @@ def describe_stream_consumer(call: Call) -> dict[str, Any]:
 
 def list_stream_consumers(call: Call) -> dict[str, Any]:
     stream = call.account.stream(call.request, call.now_ms)
-    after = call.next_page().after if "NextToken" in call.request else ""
+    last_name = call.next_page().after if "NextToken" in call.request else ""
     limit = call.request.get("MaxResults", _LISTED_CONSUMERS)
-    names = [name for name in sorted(stream.consumers) if name > after]
-    shown = [stream.consumers[name].as_dict(call.now_ms) for name in names[:limit]]
-    answer: dict[str, Any] = {"Consumers": shown}
+    names = [name for name in sorted(stream.consumers) if name > last_name]
+    consumers = [stream.consumers[name].as_dict(call.now_ms) for name in names[:limit]]
+    response: dict[str, Any] = {"Consumers": consumers}
     if len(names) > limit:
         token = Page(call.operation, stream.generation, names[limit - 1], call.now_ms, {})
-        answer["NextToken"] = token.text()
-    return answer
+        response["NextToken"] = token.text()
+    return response
 
 
 def deregister_stream_consumer(call: Call) -> dict[str, Any]:
     stream, consumer = call.account.consumer(call.request, call.now_ms)
-    gone = errors.not_found(f"Consumer {consumer.arn}, account {call.account.account} not found.")
-    consumer.end_subscriptions(gone)
+    error = errors.not_found(f"Consumer {consumer.arn}, account {call.account.account} not found.")
+    consumer.end_subscriptions(error)
     stream.deregister(consumer, call.now_ms + call.account.delays.status_change_ms)
     stream.settle(call.now_ms)
     return {}
@@ -102,22 +102,25 @@ def subscribe_to_shard(call: Call) -> Subscription:
     """
     account, now_ms = call.account, call.now_ms
     stream, consumer = account.consumer({"ConsumerARN": call.request["ConsumerARN"]}, now_ms)
-    names = {"StreamName": stream.name, "ConsumerName": consumer.name}
+    dimensions = {"StreamName": stream.name, "ConsumerName": consumer.name}
     try:
         shard = account.shard(stream, call.request["ShardId"], now_ms)
         access = consumer.access.get(shard.number)
         if access is None:
-            calls, push_bytes = account.limits.subscribe_per_s, account.limits.push_bytes_per_s
-            access = ShardAccess(limiter(calls), limiter(push_bytes))
+            calls_per_s, bytes_per_s = (
+                account.limits.subscribe_per_s,
+                account.limits.push_bytes_per_s,
+            )
+            access = ShardAccess(limiter(calls_per_s), limiter(bytes_per_s))
             consumer.access[shard.number] = access
-        _admit(call, consumer, shard, access)
+        _admit_subscription(call, consumer, shard, access)
         index = start_index(call, stream, shard, call.request["StartingPosition"])
     except errors.ServiceError as error:
-        account.emit(now_ms, {"SubscribeToShard.Success": 0}, **names)
+        account.emit(now_ms, {"SubscribeToShard.Success": 0}, **dimensions)
         if error.code in ("ResourceInUseException", "LimitExceededException"):
-            account.emit(now_ms, {"SubscribeToShard.RateExceeded": 1}, **names)
+            account.emit(now_ms, {"SubscribeToShard.RateExceeded": 1}, **dimensions)
         raise
-    account.emit(now_ms, {"SubscribeToShard.Success": 1}, **names)
+    account.emit(now_ms, {"SubscribeToShard.Success": 1}, **dimensions)
     if access.subscription is not None:
         access.subscription.supersede()
     access.subscribed_ms = now_ms
@@ -126,13 +129,15 @@ def subscribe_to_shard(call: Call) -> Subscription:
     return subscription
 
 
-def _admit(call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAccess) -> None:
+def _admit_subscription(
+    call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAccess
+) -> None:
     now_ms, wait_s = call.now_ms, call.account.limits.resubscribe_s
     status = consumer.status(now_ms)
     if status != "ACTIVE":
         raise errors.in_use(f"Consumer {consumer.arn} is not ACTIVE, instead in state {status}.")
-    allowed = access.calls.allows(now_ms, 1)
-    if allowed:
+    is_allowed = access.calls.allows(now_ms, 1)
+    if is_allowed:
         access.calls.charge(now_ms, 1)
     if wait_s is not None and now_ms - access.subscribed_ms < wait_s * 1000:
         raise errors.in_use(
@@ -140,7 +145,7 @@ def _admit(call: Call, consumer: StreamConsumer, shard: Shard, access: ShardAcce
             f"{shard.shard_id}: it started {int(now_ms - access.subscribed_ms)} ms ago and can "
             f"be taken over after {wait_s:g} s."
         )
-    if not allowed:
+    if not is_allowed:
         raise errors.limit_exceeded(
             f"Rate exceeded for SubscribeToShard of consumer {consumer.arn} on {shard.shard_id}."
         )
@@ -173,12 +178,12 @@ class Subscription:
         self._shard = shard
         self._access = access
         self._index = index
-        life_s = account.limits.subscription_life_s
-        self._expires_ms = float("inf") if life_s is None else now_ms + life_s * 1000
+        lifetime_s = account.limits.subscription_life_s
+        self._expires_ms = float("inf") if lifetime_s is None else now_ms + lifetime_s * 1000
         self._beat_ms = now_ms + HEARTBEAT_MS
         self._head_due_ms: float | None = None
         """When the record at ``_index`` is due. Its random delay is drawn only once."""
-        self.first_fault = self._fault(FaultKind.EXCEPTION_FIRST)
+        self.first_fault = self._draw_fault(FaultKind.EXCEPTION_FIRST)
         """The fault that replaces the first frame, if any."""
         self.fault: Fault | None = None
         """The fault to apply while delivering the most recent event, if any."""
@@ -188,7 +193,7 @@ class Subscription:
         self.ended = False
         """Whether the subscription has ended. ``error`` is the cause, or None after a clean end."""
         self.error: errors.ServiceError | None = None
-        shard.watchers.add(self._changed)
+        shard.watchers.add(self._notify_change)
 
     def next_event(self, now_ms: float) -> dict[str, Any] | None:
         """Returns the event that is due, with its records as ``StoredRecord`` objects. If it
@@ -199,9 +204,9 @@ class Subscription:
         if now_ms >= self._expires_ms:
             self.close()
             return None
-        records = self._due_records(now_ms)
+        records = self._take_due_records(now_ms)
         if records or self._at_shard_end or now_ms >= self._beat_ms:
-            return self._event(records, now_ms)
+            return self._build_event(records, now_ms)
         return None
 
     def next_due_ms(self, now_ms: float) -> float:
@@ -209,14 +214,14 @@ class Subscription:
         due_ms = min(self._expires_ms, self._beat_ms, self._stream.next_change_ms)
         if self._index < self._shard.end_index:
             ready_ms = self._access.push_bytes.ready_ms(now_ms, 1)
-            due_ms = min(due_ms, max(self._due_ms(), ready_ms))
+            due_ms = min(due_ms, max(self._get_push_time_ms(), ready_ms))
         return now_ms if self._at_shard_end else due_ms
 
     def close(self) -> None:
         """Ends the subscription without an error: the client disconnected, the subscription
         expired, or a newer one replaced it."""
         self.ended = True
-        self._shard.watchers.discard(self._changed)
+        self._shard.watchers.discard(self._notify_change)
         if self._access.subscription is self:
             self._access.subscription = None
 
@@ -229,15 +234,15 @@ class Subscription:
     def supersede(self) -> None:
         """Ends the subscription and notifies its reader through ``on_change``."""
         self.close()
-        self._changed()
+        self._notify_change()
 
     # --- internals --------------------------------------------------------------------------
 
-    def _changed(self) -> None:
+    def _notify_change(self) -> None:
         if self.on_change is not None:
             self.on_change()
 
-    def _fault(self, *kinds: FaultKind) -> Fault | None:
+    def _draw_fault(self, *kinds: FaultKind) -> Fault | None:
         faults = self._account.faults
         return faults.draw(frozenset(kinds), self._site) if faults else None
 
@@ -245,7 +250,7 @@ class Subscription:
     def _at_shard_end(self) -> bool:
         return not self._shard.open and self._index >= self._shard.end_index
 
-    def _due_ms(self) -> float:
+    def _get_push_time_ms(self) -> float:
         """Returns when the next record is pushed. Records are pushed in order, so a record with a
         short delay waits for the one before it."""
         if self._head_due_ms is None:
@@ -253,7 +258,7 @@ class Subscription:
             self._head_due_ms = self._shard.record(self._index).written_ms + delay_ms
         return self._head_due_ms
 
-    def _due_records(self, now_ms: float) -> list[StoredRecord]:
+    def _take_due_records(self, now_ms: float) -> list[StoredRecord]:
         self._shard.trim(self._stream.horizon_ms(now_ms))
         if self._index < self._shard.first_index:
             self._index, self._head_due_ms = self._shard.first_index, None
@@ -263,7 +268,7 @@ class Subscription:
         size_bytes = 0
         while self._index < self._shard.end_index and len(records) < EVENT_RECORDS:
             record = self._shard.record(self._index)
-            if self._due_ms() > now_ms:
+            if self._get_push_time_ms() > now_ms:
                 break
             if records and size_bytes + record.size_bytes > EVENT_BYTES:
                 break
@@ -274,11 +279,11 @@ class Subscription:
         self._access.push_bytes.charge(now_ms, size_bytes)
         return records
 
-    def _event(self, records: list[StoredRecord], now_ms: float) -> dict[str, Any]:
+    def _build_event(self, records: list[StoredRecord], now_ms: float) -> dict[str, Any]:
         self._beat_ms = now_ms + HEARTBEAT_MS
-        behind_ms = self._behind_ms(now_ms)
-        self._count(records, behind_ms, now_ms)
-        self.fault = self._fault(*EVENT_KINDS)
+        behind_ms = self._compute_lag_ms(now_ms)
+        self._emit_metrics(records, behind_ms, now_ms)
+        self.fault = self._draw_fault(*EVENT_KINDS)
         event: dict[str, Any] = {"Records": records, "MillisBehindLatest": behind_ms}
         if records:
             event["ContinuationSequenceNumber"] = records[-1].sequence_number
@@ -295,23 +300,23 @@ class Subscription:
     def _maybe_repeat(self, count: int) -> None:
         """Rewinds the position if a duplicate fault fires, so that the last records are
         repeated."""
-        fault = self._fault(FaultKind.DUPLICATE)
+        fault = self._draw_fault(FaultKind.DUPLICATE)
         if fault is not None:
             self._index -= min(fault.records, count)
             self._head_due_ms = None
 
-    def _behind_ms(self, now_ms: float) -> int:
+    def _compute_lag_ms(self, now_ms: float) -> int:
         """Returns the age of the next record, or 0 if no record is due. A record whose delay has
         not passed does not count as unread."""
-        if self._index >= self._shard.end_index or self._due_ms() > now_ms:
+        if self._index >= self._shard.end_index or self._get_push_time_ms() > now_ms:
             return 0
         return max(0, int(now_ms - self._shard.record(self._index).written_ms))
 
-    def _count(self, records: list[StoredRecord], behind_ms: int, now_ms: float) -> None:
-        values = {
+    def _emit_metrics(self, records: list[StoredRecord], behind_ms: int, now_ms: float) -> None:
+        metrics = {
             "SubscribeToShardEvent.Success": 1,
             "SubscribeToShardEvent.Records": len(records),
             "SubscribeToShardEvent.Bytes": bytes_of(records),
             "SubscribeToShardEvent.MillisBehindLatest": behind_ms,
         }
-        self._account.emit(now_ms, values, **self._names)
+        self._account.emit(now_ms, metrics, **self._names)

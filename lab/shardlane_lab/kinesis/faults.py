@@ -121,10 +121,10 @@ class Fault:
                 "GetRecords, PutRecords, "
                 f"SubscribeToShard"
             )
-        places = _PLACES.get(self.kind, (self.operation,))
-        if self.operation not in places:
+        targets = _PLACES.get(self.kind, (self.operation,))
+        if self.operation not in targets:
             raise ValueError(
-                f"{self.kind.value} applies only to {' and '.join(places)}, got {self.operation}"
+                f"{self.kind.value} applies only to {' and '.join(targets)}, got {self.operation}"
             )
 
     def exception(self) -> ServiceError:
@@ -162,27 +162,27 @@ class FaultPlan:
     def draw(self, kinds: frozenset[FaultKind], site: Site) -> Fault | None:
         """Returns the first rule of these kinds that fires at ``site``. Every matching rule
         advances its counters."""
-        fired: Fault | None = None
-        for rule, count in zip(self.rules, self._counts, strict=True):
-            if rule.kind in kinds and rule.matches(site) and self._fires(rule, count):
-                fired = fired or rule
-        return fired
+        fired_rule: Fault | None = None
+        for rule, counters in zip(self.rules, self._counts, strict=True):
+            if rule.kind in kinds and rule.matches(site) and self._evaluate_rule(rule, counters):
+                fired_rule = fired_rule or rule
+        return fired_rule
 
     def draw_one(self, kind: FaultKind, site: Site) -> Fault | None:
         return self.draw(frozenset({kind}), site) if self.rules else None
 
-    def _fires(self, rule: Fault, count: _Count) -> bool:
-        count.matched += 1
-        if count.matched <= rule.after:
+    def _evaluate_rule(self, rule: Fault, counters: _Count) -> bool:
+        counters.matched += 1
+        if counters.matched <= rule.after:
             return False
-        if rule.times is not None and count.fired >= rule.times:
+        if rule.times is not None and counters.fired >= rule.times:
             return False
-        if count.left_of_burst == 0:
+        if counters.left_of_burst == 0:
             if self._random.random() >= rule.probability:
                 return False
-            count.left_of_burst = rule.burst
-        count.left_of_burst -= 1
-        count.fired += 1
+            counters.left_of_burst = rule.burst
+        counters.left_of_burst -= 1
+        counters.fired += 1
         return True
 
     def skew_ms(self, site: Site) -> float:
@@ -194,12 +194,12 @@ class FaultPlan:
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the plan in the file format, with how often each rule matched and fired."""
-        shown = []
-        for rule, count in zip(self.rules, self._counts, strict=True):
-            values = {each.name: getattr(rule, each.name) for each in fields(rule)}
+        rules = []
+        for rule, counters in zip(self.rules, self._counts, strict=True):
+            values = {field.name: getattr(rule, field.name) for field in fields(rule)}
             values["kind"] = rule.kind.value
-            shown.append(values | {"matched": count.matched, "fired": count.fired})
-        return {"seed": self.seed, "fault": shown}
+            rules.append(values | {"matched": counters.matched, "fired": counters.fired})
+        return {"seed": self.seed, "fault": rules}
 
 
 @checked_dataclass(frozen=True, slots=True, config=STRICT)
@@ -210,8 +210,8 @@ class _File:
 
 def fault_plan(values: object) -> FaultPlan:
     """Creates a plan from a parsed file. Raises ``ValueError`` if it is invalid."""
-    read = from_table(_File, values, fault=Fault)
-    return FaultPlan(read.fault, read.seed)
+    contents = from_table(_File, values, fault=Fault)
+    return FaultPlan(contents.fault, contents.seed)
 
 
 def read_fault_plan(path: Path) -> FaultPlan:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from hyperframe.frame import Frame, GoAwayFrame
 
 HOST = "127.0.0.1"
-"""The server accepts connections only from this machine."""
+"""The address to listen on. The server accepts connections only from this machine."""
 BODY_BYTES = 32 * 1024 * 1024
 """The maximum size of a request body. A PutRecords request of 10 MiB is 14 MB as base64."""
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -47,11 +47,13 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _QUEUED_REQUESTS = 64
 """The number of pipelined requests after which the server stops reading from a client."""
 _ONE_WRITE_BYTES = 64 * 1024
-"""For a larger body, copying costs more than a second write, and the last packet is full anyway."""
+"""The largest body that is sent in the same write as its headers. For a larger body, copying costs
+more than a second write, and the last packet is full anyway."""
 _BUFFERED_BYTES = 256 * 1024
 """The amount of an HTTP/2 response that is buffered for flow control before its sender pauses."""
 _RESET_AFTER_S = 0.1
-"""An immediate reset would discard data that the client has not read yet."""
+"""The delay before a TCP reset. An immediate reset would discard data that the client has not read
+yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ class Request:
     method: str
     path: str
     headers: Mapping[str, str]
-    """The header names are in lowercase."""
+    """The request headers, with their names in lowercase."""
     body: bytes
 
 
@@ -145,12 +147,12 @@ class HttpServer:
                 lambda: _Connection(self), HOST, port, ssl=self._tls, backlog=512
             )
         except OSError as error:
-            why = os.strerror(error.errno or 0)
+            reason = os.strerror(error.errno or 0)
             raise LabError(
-                f"cannot listen on port {port} of {HOST}: {why}. Use 0 for a free port"
+                f"cannot listen on port {port} of {HOST}: {reason}. Use 0 for a free port"
             ) from error
-        bound: int = self._server.sockets[0].getsockname()[1]
-        return bound
+        bound_port: int = self._server.sockets[0].getsockname()[1]
+        return bound_port
 
     def run(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Runs a delayed response as a task, which is canceled when the server stops."""
@@ -165,8 +167,8 @@ class HttpServer:
         if self._server is not None:
             # CPython 3.11 leaks a connection that is being accepted while the server closes. Stop
             # accepting first, and let the accepted connections finish their setup.
-            for listening in self._server.sockets:
-                asyncio.get_running_loop().remove_reader(listening.fileno())
+            for listener in self._server.sockets:
+                asyncio.get_running_loop().remove_reader(listener.fileno())
             await asyncio.sleep(0)
             await asyncio.sleep(0)
             self._server.close()
@@ -203,15 +205,15 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._first += data
         if self._first.startswith(HTTP2_PREFACE):
-            self._become(_Http2(self.server))
+            self._switch_protocol(_Http2(self.server))
         elif not HTTP2_PREFACE.startswith(self._first):
-            self._become(_Http1(self.server))
+            self._switch_protocol(_Http1(self.server))
 
-    def _become(self, spoken: _Connection) -> None:
+    def _switch_protocol(self, protocol: _Connection) -> None:
         self.server.connections.discard(self)
-        self.transport.set_protocol(spoken)
-        spoken.connection_made(self.transport)
-        spoken.data_received(self._first)
+        self.transport.set_protocol(protocol)
+        protocol.connection_made(self.transport)
+        protocol.data_received(self._first)
 
     def cut(self, reset: bool) -> None:
         if reset:
@@ -220,9 +222,9 @@ class _Connection(asyncio.Protocol):
             self.transport.close()
 
     def _reset(self) -> None:
-        raw = self.transport.get_extra_info("socket")
-        if raw is not None and not self.transport.is_closing():
-            raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        tcp_socket = self.transport.get_extra_info("socket")
+        if tcp_socket is not None and not self.transport.is_closing():
+            tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.transport.abort()
 
 
@@ -264,7 +266,7 @@ class _Http1(_Connection):
         if self._current is not None:
             self._current.has_room(True)
 
-    # --- from the parser --------------------------------------------------------------------
+    # --- parser callbacks -------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
         self._url = b""
@@ -294,11 +296,11 @@ class _Http1(_Connection):
             self._queue.append((request, bool(self._parser.should_keep_alive())))
             if len(self._queue) > _QUEUED_REQUESTS:
                 self.transport.pause_reading()
-            self._next()
+            self._handle_next()
 
-    # --- answers ----------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------
 
-    def _next(self) -> None:
+    def _handle_next(self) -> None:
         while self._current is None and self._queue:
             request, self._keep_alive = self._queue.popleft()
             if not self._queue:
@@ -310,43 +312,45 @@ class _Http1(_Connection):
     def send(self, reply: Reply, status: int, headers: Mapping[str, str], body: bytes) -> None:
         """Writes the headers and a small body together. Two writes can take 40 ms because of the
         client's delayed acknowledgment."""
-        head = self._head(status, headers, f"content-length: {len(body)}")
+        head = self._encode_head(status, headers, f"content-length: {len(body)}")
         if len(body) > _ONE_WRITE_BYTES:
             self.transport.write(head)
             self.transport.write(body)
         else:
             self.transport.write(head + body)
-        self._done(reply)
+        self._complete_reply(reply)
 
     def start(self, reply: Reply, status: int, headers: Mapping[str, str]) -> None:
-        self.transport.write(self._head(status, headers, "transfer-encoding: chunked"))
+        self.transport.write(self._encode_head(status, headers, "transfer-encoding: chunked"))
 
     def push(self, reply: Reply, data: bytes) -> None:
         self.transport.write(b"%x\r\n%b\r\n" % (len(data), data))
 
     def finish(self, reply: Reply) -> None:
         self.transport.write(b"0\r\n\r\n")
-        self._done(reply)
+        self._complete_reply(reply)
 
-    def _head(self, status: int, headers: Mapping[str, str], framing: str) -> bytes:
+    def _encode_head(self, status: int, headers: Mapping[str, str], framing: str) -> bytes:
         lines = [f"HTTP/1.1 {status} {HTTPStatus(status).phrase}"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         lines += [framing, f"connection: {'keep-alive' if self._keep_alive else 'close'}"]
         return ("\r\n".join(lines) + "\r\n\r\n").encode("latin-1")
 
-    def _done(self, reply: Reply) -> None:
+    def _complete_reply(self, reply: Reply) -> None:
         reply.closed = True
         self._current = None
         if not self._keep_alive:
             self.transport.close()
         elif self._queue:
-            asyncio.get_running_loop().call_soon(self._next)
+            asyncio.get_running_loop().call_soon(self._handle_next)
 
     def _refuse(self, status: int, message: str) -> None:
         """Responds to an invalid request and closes the connection."""
         self._refused, self._keep_alive = True, False
         body = message.encode()
-        head = self._head(status, {"content-type": "text/plain"}, f"content-length: {len(body)}")
+        head = self._encode_head(
+            status, {"content-type": "text/plain"}, f"content-length: {len(body)}"
+        )
         self.transport.write(head + body)
         self.transport.close()
 
@@ -392,7 +396,7 @@ class _Http2(_Connection):
             self.transport.close()
             return
         for event in events:
-            self._take(event)
+            self._handle_event(event)
         self._transmit()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -407,16 +411,16 @@ class _Http2(_Connection):
         self._paused = False
         self._flush(*self._replies.values())
 
-    # --- from h2 ----------------------------------------------------------------------------
+    # --- h2 events --------------------------------------------------------------------------
 
-    def _take(self, event: Event) -> None:
+    def _handle_event(self, event: Event) -> None:
         if isinstance(event, RequestReceived):
             headers = {str(name): str(value) for name, value in event.headers}
             self._incoming[event.stream_id] = _Incoming(headers)
         elif isinstance(event, DataReceived):
-            self._take_body(event)
+            self._receive_body(event)
         elif isinstance(event, StreamEnded):
-            self._take_request(event.stream_id)
+            self._handle_request(event.stream_id)
         elif isinstance(event, StreamReset):
             self._incoming.pop(event.stream_id, None)
             if event.stream_id in self._replies:
@@ -424,7 +428,7 @@ class _Http2(_Connection):
         elif isinstance(event, WindowUpdated):
             self._flush(*self._replies.values())
 
-    def _take_body(self, event: DataReceived) -> None:
+    def _receive_body(self, event: DataReceived) -> None:
         self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
         incoming = self._incoming.get(event.stream_id)
         if incoming is None:
@@ -434,7 +438,7 @@ class _Http2(_Connection):
             del self._incoming[event.stream_id]
             self._http.reset_stream(event.stream_id, ErrorCodes.CANCEL)
 
-    def _take_request(self, stream_id: int) -> None:
+    def _handle_request(self, stream_id: int) -> None:
         incoming = self._incoming.pop(stream_id, None)
         if incoming is not None:
             headers = incoming.headers
@@ -442,7 +446,7 @@ class _Http2(_Connection):
             reply = self._replies[stream_id] = Reply(self, stream_id)
             self.server.handle(Request(method, path, headers, bytes(incoming.body)), reply)
 
-    # --- answers ----------------------------------------------------------------------------
+    # --- responses --------------------------------------------------------------------------
 
     def send(self, reply: Reply, status: int, headers: Mapping[str, str], body: bytes) -> None:
         self.start(reply, status, {**headers, "content-length": str(len(body))})

@@ -31,15 +31,15 @@ class TokenBucket:
         self._rate_per_ms = rate_per_s / 1000.0
         self._burst = burst
         self._tolerance = rate_per_s * 1e-6
-        """Allows a call at exactly its due time, although a float epoch time in milliseconds is
-        accurate only to a quarter of a microsecond."""
+        """A margin for rounding errors, so that a call at exactly its due time is allowed. A float
+        epoch time in milliseconds is accurate only to a quarter of a microsecond."""
         self._level = burst
         self._at_ms = float("-inf")
 
     def _refill(self, now_ms: float) -> None:
         if now_ms > self._at_ms:
-            grown = self._level + (now_ms - self._at_ms) * self._rate_per_ms
-            self._level = min(self._burst, grown)
+            new_level = self._level + (now_ms - self._at_ms) * self._rate_per_ms
+            self._level = min(self._burst, new_level)
             self._at_ms = now_ms
 
     def allows(self, now_ms: float, amount: float) -> bool:
@@ -53,8 +53,8 @@ class TokenBucket:
     def ready_ms(self, now_ms: float, amount: float) -> float:
         """Returns the earliest time, not before ``now_ms``, at which ``amount`` is allowed."""
         self._refill(now_ms)
-        missing = min(amount, self._burst) - self._level
-        return now_ms + max(0.0, missing) / self._rate_per_ms
+        deficit = min(amount, self._burst) - self._level
+        return now_ms + max(0.0, deficit) / self._rate_per_ms
 
 
 def limiter(rate_per_s: float | None, burst: float | None = None) -> TokenBucket:
@@ -75,8 +75,8 @@ class WindowLimiter:
 
     def allows(self, now_ms: float, amount: float) -> bool:
         self._expire(now_ms)
-        used = sum(charged for _, charged in self._charges)
-        return used + min(amount, self._rate_per_s) <= self._rate_per_s
+        used_amount = sum(charge for _, charge in self._charges)
+        return used_amount + min(amount, self._rate_per_s) <= self._rate_per_s
 
     def charge(self, now_ms: float, amount: float) -> None:
         self._expire(now_ms)

@@ -90,11 +90,12 @@ class Limits:
     """
 
     get_records_per_s: PositiveFloat | None = 5
-    """GetRecords calls, shared by all readers of the shard."""
+    """The maximum number of GetRecords calls per second, shared by all readers of the shard."""
     get_records_burst: PositiveFloat = 5
     """The number of calls that are allowed at once after an idle period."""
     get_records_shape: LimiterShape = LimiterShape.TOKEN_BUCKET
-    """The token bucket fits the published measurement best. The windows ignore the burst."""
+    """The algorithm that limits GetRecords calls. The token bucket fits the published measurement
+    best. The two window algorithms ignore ``get_records_burst``."""
     read_bytes_per_s: PositiveFloat | None = 2 * MIB
     """The GetRecords throughput limit, which all readers of a shard share."""
     write_bytes_per_s: PositiveFloat | None = MIB
@@ -136,11 +137,15 @@ class Limits:
     def unlimited(cls) -> Limits:
         """Disables the rate and count limits. The shard limit remains because it bounds memory use,
         and so do sizes and lifetimes."""
-        rates = [each.name for each in dataclasses.fields(cls) if each.name.endswith("_per_s")]
-        counts = ("consumers_per_stream", "creating_consumers", "creating_streams")
-        others = ("scalings_per_day", "tags_per_resource")
-        off: dict[str, Any] = dict.fromkeys((*rates, *counts, *others))
-        return cls(**off)
+        rate_limits = [
+            limit.name for limit in dataclasses.fields(cls) if limit.name.endswith("_per_s")
+        ]
+        count_limits = ("consumers_per_stream", "creating_consumers", "creating_streams")
+        other_limits = ("scalings_per_day", "tags_per_resource")
+        disabled_limits: dict[str, Any] = dict.fromkeys(
+            (*rate_limits, *count_limits, *other_limits)
+        )
+        return cls(**disabled_limits)
 
     def get_records_limiter(self) -> TokenBucket | WindowLimiter:
         """Creates the limiter for the GetRecords calls of one shard."""
@@ -152,8 +157,8 @@ class Limits:
     def __post_init__(self) -> None:
         for operation in self.calls_per_s or {}:
             if operation not in CALLS_PER_S:
-                known = ", ".join(CALLS_PER_S)
-                raise ValueError(f"a key of calls_per_s must be one of {known}, got {operation!r}")
+                names = ", ".join(CALLS_PER_S)
+                raise ValueError(f"a key of calls_per_s must be one of {names}, got {operation!r}")
 
 
 # --- delays -----------------------------------------------------------------------------------
@@ -232,8 +237,8 @@ class Delays:
     def put_ms(self, random: Random) -> float:
         if self.put_median_ms == 0:
             return self.put_base_ms
-        share = random.lognormvariate(math.log(self.put_median_ms), self.put_sigma)
-        return self.put_base_ms + share
+        extra_ms = random.lognormvariate(math.log(self.put_median_ms), self.put_sigma)
+        return self.put_base_ms + extra_ms
 
     def visibility_ms(self, random: Random) -> float:
         if self.visibility_mean_ms == 0:
@@ -271,24 +276,26 @@ def from_table(kind: type[T], values: object, **below: type) -> T:
     try:
         return TypeAdapter(kind).validate_json(json.dumps(values, default=str))
     except ValidationError as error:
-        problems = [_problem(each, kind, below) for each in error.errors()]
+        problems = [_describe_problem(detail, kind, below) for detail in error.errors()]
         raise ValueError("; ".join(problems)) from None
 
 
-def _problem(error: Mapping[str, Any], kind: Any, below: Mapping[str, Any]) -> str:
-    place = [str(part + 1 if isinstance(part, int) else part) for part in error["loc"]]
-    where = ".".join(place) + ": " if place else ""
+def _describe_problem(
+    error: Mapping[str, Any], root_type: Any, nested_types: Mapping[str, Any]
+) -> str:
+    path = [str(part + 1 if isinstance(part, int) else part) for part in error["loc"]]
+    prefix = ".".join(path) + ": " if path else ""
     if error["type"] == "value_error":  # Our own validators already include the invalid value.
-        return f"{where}{error['ctx']['error']}"
-    table = below[place[0]] if len(place) > 1 else kind
-    known = {each.name: str(each.type) for each in dataclasses.fields(table)}
+        return f"{prefix}{error['ctx']['error']}"
+    table_type = nested_types[path[0]] if len(path) > 1 else root_type
+    field_types = {member.name: str(member.type) for member in dataclasses.fields(table_type)}
     if error["type"] == "unexpected_keyword_argument":
-        return f"{where}unknown key; valid keys are {', '.join(known)}"
-    found = "off" if table is Limits and error["input"] is None else error["input"]
-    allowed = error["msg"].replace("Input should", "must")
-    if table is Limits and "None" in known.get(place[-1], ""):
-        allowed += ", or 'off' for no limit"
-    return f"{where}{allowed}, got {found!r}"
+        return f"{prefix}unknown key; valid keys are {', '.join(field_types)}"
+    value = "off" if table_type is Limits and error["input"] is None else error["input"]
+    requirement = error["msg"].replace("Input should", "must")
+    if table_type is Limits and "None" in field_types.get(path[-1], ""):
+        requirement += ", or 'off' for no limit"
+    return f"{prefix}{requirement}, got {value!r}"
 
 
 @dataclass(frozen=True, slots=True, config=STRICT)
@@ -301,18 +308,18 @@ def service_settings(values: object) -> ServiceSettings:
     """Creates the settings from a parsed file. Raises ``ValueError`` if they are invalid."""
     if not isinstance(values, Mapping):
         raise ValueError("the settings must be a table with the keys limits and delays")
-    given = dict(values)
-    if isinstance(given.get("limits"), Mapping):
-        limits = given["limits"].items()
-        given["limits"] = {name: None if value == "off" else value for name, value in limits}
-    if isinstance(given.get("delays"), Mapping):
-        delays = dict(given["delays"])
+    settings = dict(values)
+    if isinstance(settings.get("limits"), Mapping):
+        limits = settings["limits"].items()
+        settings["limits"] = {name: None if value == "off" else value for name, value in limits}
+    if isinstance(settings.get("delays"), Mapping):
+        delays = dict(settings["delays"])
         base = delays.pop("base", "none")
         if base not in ("none", "measured"):
             raise ValueError(f"delays.base must be 'none' or 'measured', got {base!r}")
-        known = Delays.measured() if base == "measured" else Delays()
-        given["delays"] = dataclasses.asdict(known) | delays
-    return from_table(ServiceSettings, given, limits=Limits, delays=Delays)
+        base_delays = Delays.measured() if base == "measured" else Delays()
+        settings["delays"] = dataclasses.asdict(base_delays) | delays
+    return from_table(ServiceSettings, settings, limits=Limits, delays=Delays)
 
 
 def read_service_settings(path: Path) -> ServiceSettings:

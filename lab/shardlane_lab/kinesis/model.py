@@ -34,17 +34,19 @@ _THROTTLED_INSIDE = frozenset({"GetRecords", "PutRecord", "PutRecords"})
 
 
 @cache
-def _function(operation: str) -> Callable[[Call], Any] | None:
+def _find_function(operation: str) -> Callable[[Call], Any] | None:
     """Returns an operation's function, such as ``get_records``, or None if it is not supported."""
     if operation not in service_operations():
         return None
-    found = (getattr(group, xform_name(operation), None) for group in (records, streams, fan_out))
-    return next(filter(None, found), None)
+    handlers = (
+        getattr(module, xform_name(operation), None) for module in (records, streams, fan_out)
+    )
+    return next(filter(None, handlers), None)
 
 
 def local_operations() -> frozenset[str]:
     """Returns the supported operations. Any other operation is rejected as unknown."""
-    return frozenset(name for name in service_operations() if _function(name) is not None)
+    return frozenset(name for name in service_operations() if _find_function(name) is not None)
 
 
 class Kinesis:
@@ -111,8 +113,8 @@ class Kinesis:
 
         ``took_ms`` is the caller's total wait, for the latency metrics. Raises ``ServiceError``.
         """
-        answer = self.answer(operation, request, now_ms, caller, took_ms)
-        return shown(answer) if operation == "GetRecords" else answer
+        response = self.answer(operation, request, now_ms, caller, took_ms)
+        return shown(response) if operation == "GetRecords" else response
 
     def answer(
         self,
@@ -124,7 +126,7 @@ class Kinesis:
     ) -> dict[str, Any]:
         """Like ``call``, but it also accepts a JSON request, and GetRecords returns
         ``StoredRecord`` objects."""
-        function = None if operation == SUBSCRIBE else _function(operation)
+        function = None if operation == SUBSCRIBE else _find_function(operation)
         if function is None:
             raise errors.unknown_operation(f"The local Kinesis does not support {operation!r}.")
         self.account.admit(operation, now_ms)
@@ -153,8 +155,8 @@ class Kinesis:
             before_ms = after_ms = delays.get_records_ms(self._read_random) / 2
         if self.faults:
             site = self.account.site(operation, request)
-            late = self.faults.draw_one(FaultKind.LATENCY, site)
-            before_ms += 0.0 if late is None else late.ms
+            fault = self.faults.draw_one(FaultKind.LATENCY, site)
+            before_ms += 0.0 if fault is None else fault.ms
         return before_ms, after_ms
 
     def loses_answer(self, operation: str, request: object) -> bool:
@@ -175,10 +177,10 @@ class Kinesis:
             return
         if fault.kind is FaultKind.INTERNAL_ERROR:
             raise errors.internal_failure("Internal failure (injected fault).")
-        refusal = (
+        make_error = (
             errors.throughput_exceeded if operation == "GetShardIterator" else errors.limit_exceeded
         )
-        raise refusal("Rate exceeded (injected fault).")
+        raise make_error("Rate exceeded (injected fault).")
 
 
 def shown(answer: Mapping[str, Any]) -> dict[str, Any]:

@@ -23,13 +23,13 @@ from shardlane_lab.kinesis.shard import SPACE, Shard, StoredRecord, hash_key, pa
 def put_record(call: Call) -> dict[str, Any]:
     account, now_ms = call.account, call.now_ms
     stream = account.usable_stream(call.request, now_ms)
-    entry = _entry(stream, call.request)
+    entry = _validate_entry(stream, call.request)
     shard, *_, size_bytes = entry
     account.room_for(size_bytes, now_ms)
     _check_ordering(call, stream, shard)
     call.check_dry_run()
     try:
-        record = _written(call, stream, entry)
+        record = _write_record(call, stream, entry)
     except ServiceError:
         _emit(call, stream, {"PutRecord.Success": 0})
         raise
@@ -42,61 +42,61 @@ def put_record(call: Call) -> dict[str, Any]:
         "PutRecord.Latency": call.took_ms,
     }
     _emit(call, stream, metrics)
-    answer = {"ShardId": shard.shard_id, "SequenceNumber": record.sequence_number}
-    return answer | _encryption(stream)
+    response = {"ShardId": shard.shard_id, "SequenceNumber": record.sequence_number}
+    return response | _describe_encryption(stream)
 
 
 def put_records(call: Call) -> dict[str, Any]:
     stream = call.account.usable_stream(call.request, call.now_ms)
-    entries = _entries(call, stream)
+    entries = _validate_entries(call, stream)
     call.check_dry_run()
     results: list[dict[str, Any]] = []
-    touched: set[Shard] = set()
-    failed = size_bytes = 0
+    written_shards: set[Shard] = set()
+    failed_count = size_bytes = 0
     for entry in entries:
         try:
-            record = _written(call, stream, entry)
+            record = _write_record(call, stream, entry)
         except ServiceError as error:
-            failed += 1
+            failed_count += 1
             results.append({"ErrorCode": error.code, "ErrorMessage": error.message})
             continue
         shard = entry[0]
         size_bytes += record.size_bytes
-        touched.add(shard)
+        written_shards.add(shard)
         results.append({"SequenceNumber": record.sequence_number, "ShardId": shard.shard_id})
-    for shard in touched:
+    for shard in written_shards:
         shard.notify()
-    _count_batch(call, stream, len(entries), failed, size_bytes)
-    return {"FailedRecordCount": failed, "Records": results} | _encryption(stream)
+    _emit_batch_metrics(call, stream, len(entries), failed_count, size_bytes)
+    return {"FailedRecordCount": failed_count, "Records": results} | _describe_encryption(stream)
 
 
 _Entry = tuple[Shard, str | None, bytes | str, int]
 """A validated record to write: its shard, partition key, data and size in bytes."""
 
 
-def _entry(stream: Stream, values: Mapping[str, Any], number: int = 0) -> _Entry:
+def _validate_entry(stream: Stream, values: Mapping[str, Any], number: int = 0) -> _Entry:
     """Validates a record. ``number`` is its position in a batch, starting at 1."""
     key, data = values.get("PartitionKey"), values["Data"]
     size_bytes = payload_bytes(key, data)
-    most_bytes = stream.settings.max_record_kib * 1024
-    if size_bytes > most_bytes:
-        most = f"have length less than or equal to {most_bytes}, its partition key included"
-        raise _broken(number, "data", "", most)
+    max_bytes = stream.settings.max_record_kib * 1024
+    if size_bytes > max_bytes:
+        constraint = f"have length less than or equal to {max_bytes}, its partition key included"
+        raise _build_validation_error(number, "data", "", constraint)
     if stream.settings.distribution == "AUTO":
         return stream.next_shard(), key, data, size_bytes
     if key is None:
-        raise _broken(number, "partitionKey", "null ", "not be null")
-    explicit = values.get("ExplicitHashKey")
-    hashed = hash_key(key) if explicit is None else int(explicit)
-    if hashed >= SPACE:
+        raise _build_validation_error(number, "partitionKey", "null ", "not be null")
+    explicit_hash_key = values.get("ExplicitHashKey")
+    key_hash = hash_key(key) if explicit_hash_key is None else int(explicit_hash_key)
+    if key_hash >= SPACE:
         raise errors.invalid_argument(
             f"Invalid ExplicitHashKey. ExplicitHashKey must be in the range: [0, 2^128-1]. "
-            f"Specified value was {explicit}"
+            f"Specified value was {explicit_hash_key}"
         )
-    return stream.shard_for(hashed), key, data, size_bytes
+    return stream.shard_for(key_hash), key, data, size_bytes
 
 
-def _broken(number: int, member: str, value: str, constraint: str) -> ServiceError:
+def _build_validation_error(number: int, member: str, value: str, constraint: str) -> ServiceError:
     path = f"records.{number}.member.{member}" if number else member
     return errors.validation(
         f"1 validation error detected: Value {value}at '{path}' failed to satisfy constraint: "
@@ -104,15 +104,16 @@ def _broken(number: int, member: str, value: str, constraint: str) -> ServiceErr
     )
 
 
-def _entries(call: Call, stream: Stream) -> list[_Entry]:
+def _validate_entries(call: Call, stream: Stream) -> list[_Entry]:
     """Validates all records of a batch. One invalid record fails the whole request."""
     entries = [
-        _entry(stream, values, number) for number, values in enumerate(call.request["Records"], 1)
+        _validate_entry(stream, values, number)
+        for number, values in enumerate(call.request["Records"], 1)
     ]
     total_bytes = sum([entry[3] for entry in entries])
-    cap = call.account.limits.request_bytes
-    if cap is not None and total_bytes > cap:
-        raise errors.invalid_argument(f"Records size exceeds {cap // 2**20} MB limit")
+    max_bytes = call.account.limits.request_bytes
+    if max_bytes is not None and total_bytes > max_bytes:
+        raise errors.invalid_argument(f"Records size exceeds {max_bytes // 2**20} MB limit")
     call.account.room_for(total_bytes, call.now_ms)
     return entries
 
@@ -120,15 +121,15 @@ def _entries(call: Call, stream: Stream) -> list[_Entry]:
 def _check_ordering(call: Call, stream: Stream, shard: Shard) -> None:
     """Rejects a ``SequenceNumberForOrdering`` above the shard's latest sequence number, because the
     new record must come after it."""
-    floor = call.request.get("SequenceNumberForOrdering")
-    if floor is not None and int(floor) > int(shard.numbers.at(shard.numbers.counter)):
+    minimum = call.request.get("SequenceNumberForOrdering")
+    if minimum is not None and int(minimum) > int(shard.numbers.at(shard.numbers.counter)):
         raise errors.invalid_argument(
-            f"ExclusiveMinimumSequenceNumber {floor} used in PutRecord on stream {stream.name} "
+            f"ExclusiveMinimumSequenceNumber {minimum} used in PutRecord on stream {stream.name} "
             f"under account {call.account.account} is invalid."
         )
 
 
-def _written(call: Call, stream: Stream, entry: _Entry) -> StoredRecord:
+def _write_record(call: Call, stream: Stream, entry: _Entry) -> StoredRecord:
     """Appends the record, or raises ``ProvisionedThroughputExceededException``."""
     shard, key, data, size_bytes = entry
     account, now_ms = call.account, call.now_ms
@@ -136,16 +137,16 @@ def _written(call: Call, stream: Stream, entry: _Entry) -> StoredRecord:
     if account.faults.rules:
         site = Site(call.operation, stream.name, shard.shard_id)
         if account.faults.draw_one(FaultKind.THROTTLE, site) is not None:
-            raise _rate_exceeded(call, stream, shard, "Write")
+            raise _record_throttle(call, stream, shard, "Write")
         skew_ms = account.faults.skew_ms(site)
     if not shard.takes_write(now_ms, size_bytes):
-        raise _rate_exceeded(call, stream, shard, "Write")
+        raise _record_throttle(call, stream, shard, "Write")
     account.held_bytes += size_bytes
     visibility_ms = account.delays.visibility_ms(account.visibility)
     return shard.append(key, data, size_bytes, now_ms, skew_ms, visibility_ms)
 
 
-def _encryption(stream: Stream) -> dict[str, str]:
+def _describe_encryption(stream: Stream) -> dict[str, str]:
     encryption = stream.settings.encryption
     return {} if encryption == "NONE" else {"EncryptionType": encryption}
 
@@ -158,14 +159,14 @@ def get_shard_iterator(call: Call) -> dict[str, Any]:
     stream = account.usable_stream(request, now_ms)
     shard = account.shard(stream, request["ShardId"], now_ms)
     if not shard.iterator_calls.allows(now_ms, 1):
-        raise _rate_exceeded(call, stream, shard, "Read")
+        raise _record_throttle(call, stream, shard, "Read")
     position = request | {"Type": request["ShardIteratorType"]}
     if "StartingSequenceNumber" in request:
         position["SequenceNumber"] = request["StartingSequenceNumber"]
     index = start_index(call, stream, shard, position)
     call.check_dry_run()
     shard.iterator_calls.charge(now_ms, 1)
-    return {"ShardIterator": _iterator(call, stream, shard, index)}
+    return {"ShardIterator": _issue_iterator(call, stream, shard, index)}
 
 
 def start_index(call: Call, stream: Stream, shard: Shard, position: Mapping[str, Any]) -> int:
@@ -174,7 +175,9 @@ def start_index(call: Call, stream: Stream, shard: Shard, position: Mapping[str,
     Raises ``InvalidArgumentException`` if a value is missing, is in the future, belongs to another
     shard, or does not match the type.
     """
-    kind, number, at_s = (position.get(name) for name in ("Type", "SequenceNumber", "Timestamp"))
+    kind, number, timestamp_s = (
+        position.get(name) for name in ("Type", "SequenceNumber", "Timestamp")
+    )
     shard.trim(stream.horizon_ms(call.now_ms))
     if kind in ("TRIM_HORIZON", "LATEST"):
         if number is not None:
@@ -183,7 +186,7 @@ def start_index(call: Call, stream: Stream, shard: Shard, position: Mapping[str,
             )
         return shard.first_index if kind == "TRIM_HORIZON" else shard.end_index
     if kind == "AT_TIMESTAMP":
-        return _index_at(call, shard, at_s)
+        return _find_index_at(call, shard, timestamp_s)
     if number is None:
         raise errors.invalid_argument(
             f"Must either specify a starting sequence number or not specify iterator type {kind}."
@@ -198,36 +201,36 @@ def start_index(call: Call, stream: Stream, shard: Shard, position: Mapping[str,
     return index
 
 
-def _index_at(call: Call, shard: Shard, at_s: float | None) -> int:
-    if at_s is None:
+def _find_index_at(call: Call, shard: Shard, timestamp_s: float | None) -> int:
+    if timestamp_s is None:
         raise errors.invalid_argument(
             "Must either specify timestamp or not specify iterator type AT_TIMESTAMP."
         )
-    at_ms = round(at_s * 1000)
-    if at_ms > math.ceil(call.now_ms):
+    timestamp_ms = round(timestamp_s * 1000)
+    if timestamp_ms > math.ceil(call.now_ms):
         raise errors.invalid_argument(
             f"The timestampInMillis parameter cannot be greater than the "
-            f"currentTimestampInMillis. timestampInMillis: {at_ms}, "
+            f"currentTimestampInMillis. timestampInMillis: {timestamp_ms}, "
             f"currentTimestampInMillis: {int(call.now_ms)}"
         )
-    return shard.index_at_time(at_ms)
+    return shard.index_at_time(timestamp_ms)
 
 
-def _iterator(call: Call, stream: Stream, shard: Shard, index: int) -> str:
+def _issue_iterator(call: Call, stream: Stream, shard: Shard, index: int) -> str:
     call.account.serial += 1
-    place = stream.generation, shard.number, index
-    return ShardIterator(*place, call.now_ms, call.account.serial).text()
+    position = stream.generation, shard.number, index
+    return ShardIterator(*position, call.now_ms, call.account.serial).text()
 
 
 def get_records(call: Call) -> dict[str, Any]:
     """Returns ``Records`` as ``StoredRecord`` objects, which each caller converts to its format."""
     limits, now_ms = call.account.limits, call.now_ms
     iterator = shard_iterator(call.request["ShardIterator"])
-    stream, shard = _place(call, iterator)
+    stream, shard = _resolve_iterator(call, iterator)
     site = Site(call.operation, stream.name, shard.shard_id)
     try:
         _check_age(call, site, iterator)
-        _admit(call, site, stream, shard)
+        _admit_read(call, site, stream, shard)
     except ServiceError:
         _emit(call, stream, {"GetRecords.Success": 0})
         raise
@@ -246,16 +249,16 @@ def get_records(call: Call) -> dict[str, Any]:
         "GetRecords.IteratorAgeMilliseconds": max(0.0, now_ms - newest_ms),
     }
     _emit(call, stream, metrics)
-    following = index + len(records) - _repeated(call, site, len(records))
-    answer: dict[str, Any] = {"Records": records}
-    if not shard.open and following >= shard.end_index:
-        return answer | {"MillisBehindLatest": 0, "ChildShards": shard.child_shards()}
-    answer["NextShardIterator"] = _iterator(call, stream, shard, following)
-    answer["MillisBehindLatest"] = _behind_ms(shard, following, now_ms)
-    return answer
+    next_index = index + len(records) - _count_duplicates(call, site, len(records))
+    response: dict[str, Any] = {"Records": records}
+    if not shard.open and next_index >= shard.end_index:
+        return response | {"MillisBehindLatest": 0, "ChildShards": shard.child_shards()}
+    response["NextShardIterator"] = _issue_iterator(call, stream, shard, next_index)
+    response["MillisBehindLatest"] = _compute_lag_ms(shard, next_index, now_ms)
+    return response
 
 
-def _place(call: Call, iterator: ShardIterator) -> tuple[Stream, Shard]:
+def _resolve_iterator(call: Call, iterator: ShardIterator) -> tuple[Stream, Shard]:
     stream = call.account.generations.get(iterator.generation)
     if stream is None or iterator.shard >= len(stream.shards):
         raise errors.invalid_argument("Invalid ShardIterator.")
@@ -268,21 +271,21 @@ def _place(call: Call, iterator: ShardIterator) -> tuple[Stream, Shard]:
 
 
 def _check_age(call: Call, site: Site, iterator: ShardIterator) -> None:
-    life_s, age_ms = call.account.limits.iterator_life_s, call.now_ms - iterator.issued_ms
-    forced = call.account.faults.draw_one(FaultKind.EXPIRED_ITERATOR, site) is not None
-    if forced or (life_s is not None and age_ms > life_s * 1000):
+    lifetime_s, age_ms = call.account.limits.iterator_life_s, call.now_ms - iterator.issued_ms
+    has_fault = call.account.faults.draw_one(FaultKind.EXPIRED_ITERATOR, site) is not None
+    if has_fault or (lifetime_s is not None and age_ms > lifetime_s * 1000):
         raise errors.expired_iterator(
             f"Iterator expired. The iterator was created {int(age_ms)} milliseconds ago while the "
-            f"maximum age is {int((life_s or 0) * 1000)} milliseconds."
+            f"maximum age is {int((lifetime_s or 0) * 1000)} milliseconds."
         )
 
 
-def _admit(call: Call, site: Site, stream: Stream, shard: Shard) -> None:
+def _admit_read(call: Call, site: Site, stream: Stream, shard: Shard) -> None:
     """Applies the read limits. Lambda's poller counts toward them but is not throttled by them."""
     if call.account.faults.draw_one(FaultKind.THROTTLE, site) is not None:
-        raise _rate_exceeded(call, stream, shard, "Read")
+        raise _record_throttle(call, stream, shard, "Read")
     if call.caller is Caller.API and not shard.allows_read(call.now_ms):
-        raise _rate_exceeded(call, stream, shard, "Read")
+        raise _record_throttle(call, stream, shard, "Read")
     call.check_dry_run()
     shard.read_calls.charge(call.now_ms, 1)
 
@@ -294,13 +297,13 @@ def bytes_of(records: Sequence[StoredRecord]) -> int:
     return records[-1].end_bytes - records[0].end_bytes + records[0].size_bytes
 
 
-def _repeated(call: Call, site: Site, count: int) -> int:
+def _count_duplicates(call: Call, site: Site, count: int) -> int:
     """Returns how many of the records just read are repeated because of a duplicate fault."""
     fault = call.account.faults.draw_one(FaultKind.DUPLICATE, site) if count else None
     return 0 if fault is None else min(fault.records, count)
 
 
-def _behind_ms(shard: Shard, index: int, now_ms: float) -> int:
+def _compute_lag_ms(shard: Shard, index: int, now_ms: float) -> int:
     """Returns the age of the next readable record, or 0 if there is none."""
     if index >= shard.end_index or shard.record(index).visible_ms > now_ms:
         return 0
@@ -310,9 +313,9 @@ def _behind_ms(shard: Shard, index: int, now_ms: float) -> int:
 # --- throttles and metrics --------------------------------------------------------------------
 
 
-def _rate_exceeded(call: Call, stream: Stream, shard: Shard, way: str) -> ServiceError:
-    """Emits the throttling metric and returns the error. ``way`` is "Read" or "Write"."""
-    _emit(call, stream, {f"{way}ProvisionedThroughputExceeded": 1})
+def _record_throttle(call: Call, stream: Stream, shard: Shard, direction: str) -> ServiceError:
+    """Emits the throttling metric and returns the error. ``direction`` is "Read" or "Write"."""
+    _emit(call, stream, {f"{direction}ProvisionedThroughputExceeded": 1})
     return errors.throughput_exceeded(
         f"Rate exceeded for shard {shard.shard_id} in stream {stream.name} under account "
         f"{call.account.account}."
@@ -323,17 +326,19 @@ def _emit(call: Call, stream: Stream, values: Mapping[str, float]) -> None:
     call.account.emit(call.now_ms, values, StreamName=stream.name)
 
 
-def _count_batch(call: Call, stream: Stream, total: int, failed: int, size_bytes: int) -> None:
-    written = total - failed
-    if written:
-        _emit(call, stream, {"IncomingBytes": size_bytes, "IncomingRecords": written})
+def _emit_batch_metrics(
+    call: Call, stream: Stream, total: int, failed_count: int, size_bytes: int
+) -> None:
+    written_count = total - failed_count
+    if written_count:
+        _emit(call, stream, {"IncomingBytes": size_bytes, "IncomingRecords": written_count})
     metrics = {
-        "PutRecords.Success": float(written > 0),
+        "PutRecords.Success": float(written_count > 0),
         "PutRecords.Bytes": size_bytes,
         "PutRecords.Latency": call.took_ms,
         "PutRecords.TotalRecords": total,
-        "PutRecords.SuccessfulRecords": written,
-        "PutRecords.ThrottledRecords": failed,
+        "PutRecords.SuccessfulRecords": written_count,
+        "PutRecords.ThrottledRecords": failed_count,
         "PutRecords.FailedRecords": 0,
     }
     _emit(call, stream, metrics)

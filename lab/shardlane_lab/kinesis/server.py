@@ -61,23 +61,25 @@ class Codec:
     """Decodes a request for the model. Raises ``SerializationException``."""
 
 
-def _json(answer: Mapping[str, Any]) -> bytes:
+def _encode_json(response: Mapping[str, Any]) -> bytes:
     """Encodes a response, copying its records only once because they can total 10 MB."""
-    records = answer.get("Records")
+    records = response.get("Records")
     if not records or not isinstance(records[0], StoredRecord):
-        return orjson.dumps(answer)
-    rest = orjson.dumps({name: value for name, value in answer.items() if name != "Records"})
+        return orjson.dumps(response)
+    other_fields = orjson.dumps(
+        {name: value for name, value in response.items() if name != "Records"}
+    )
     parts = [record.as_json() for record in records]
     parts[0] = b'{"Records":[' + parts[0]
-    parts[-1] += b"]," + rest[1:]
+    parts[-1] += b"]," + other_fields[1:]
     return b",".join(parts)
 
 
-def _cbor(answer: Mapping[str, Any]) -> bytes:
-    return cbor2.dumps(_tagged(answer))
+def _encode_cbor(response: Mapping[str, Any]) -> bytes:
+    return cbor2.dumps(_tag_timestamps(response))
 
 
-def _tagged(value: Any) -> Any:
+def _tag_timestamps(value: Any) -> Any:
     """Encodes timestamps as CBOR tag 1 in whole milliseconds, although RFC 8949 specifies
     seconds."""
     if isinstance(value, StoredRecord):
@@ -86,57 +88,57 @@ def _tagged(value: Any) -> Any:
         return {
             name: cbor2.CBORTag(1, round(item * 1000))
             if name.endswith("Timestamp")
-            else _tagged(item)
+            else _tag_timestamps(item)
             for name, item in value.items()
         }
-    return [_tagged(item) for item in value] if isinstance(value, (list, tuple)) else value
+    return [_tag_timestamps(item) for item in value] if isinstance(value, (list, tuple)) else value
 
 
-def _from_cbor(body: bytes) -> object:
-    def seconds(value: Any, _immutable: bool) -> float:
+def _decode_cbor(body: bytes) -> object:
+    def to_seconds(value: Any, _immutable: bool) -> float:
         if isinstance(value, bool) or not isinstance(value, (int, float)):
             raise ValueError("a timestamp is not a number")
         return value / 1000.0
 
     try:
-        return cbor2.loads(body, semantic_decoders={1: seconds}) if body else {}
+        return cbor2.loads(body, semantic_decoders={1: to_seconds}) if body else {}
     except (ValueError, RecursionError, cbor2.CBORError) as error:
         raise serialization(f"The body is not CBOR: {error}") from None
 
 
-JSON = Codec("application/x-amz-json-1.1", _json, bytes)
+JSON = Codec("application/x-amz-json-1.1", _encode_json, bytes)
 """The JSON codec. Requests are passed on as bytes, because the model parses JSON itself."""
-CBOR = Codec("application/x-amz-cbor-1.1", _cbor, _from_cbor)
+CBOR = Codec("application/x-amz-cbor-1.1", _encode_cbor, _decode_cbor)
 
 
 # --- event streams ----------------------------------------------------------------------------
 
 
-def _frame(message_type: str, kind: str, answer: Mapping[str, Any], codec: Codec) -> bytes:
+def _encode_frame(message_type: str, kind: str, body: Mapping[str, Any], codec: Codec) -> bytes:
     """Encodes one frame, as defined in Smithy's "Amazon event stream specification".
 
     A frame contains its total length, the length of its headers, a CRC-32 of those 8 bytes, the
     headers, the payload, and a CRC-32 of everything before it.
     """
-    headers = _frame_headers(message_type, kind, codec.content_type)
-    payload = codec.encode(answer)
+    headers = _encode_frame_headers(message_type, kind, codec.content_type)
+    payload = codec.encode(body)
     prelude = pack(">II", 16 + len(headers) + len(payload), len(headers))
     message = prelude + pack(">I", crc32(prelude)) + headers + payload
     return message + pack(">I", crc32(message))
 
 
 @cache
-def _frame_headers(message_type: str, kind: str, content_type: str) -> bytes:
+def _encode_frame_headers(message_type: str, kind: str, content_type: str) -> bytes:
     """Encodes each header as the name's length, the name, type 7 (string), the value's length in 2
     bytes, and the value."""
-    named = {
+    headers = {
         ":message-type": message_type,
         f":{message_type}-type": kind,
         ":content-type": content_type,
     }
     return b"".join(
         bytes([len(name)]) + name.encode() + b"\x07" + pack(">H", len(value)) + value.encode()
-        for name, value in named.items()
+        for name, value in headers.items()
     )
 
 
@@ -164,7 +166,7 @@ class _Push:
         reply.on_closed = self._subscription.close
         fault = self._subscription.first_fault
         if fault is None:
-            self._write(_frame("event", "initial-response", {}, self._codec))
+            self._write(_encode_frame("event", "initial-response", {}, self._codec))
         else:
             self._subscription.fail(fault.exception())
         self.wake()
@@ -172,9 +174,9 @@ class _Push:
     def wake(self) -> None:
         if not self._woken:
             self._woken = True
-            self._loop.call_soon(self._step)
+            self._loop.call_soon(self._run_step)
 
-    def _step(self) -> None:
+    def _run_step(self) -> None:
         self._woken = False
         if self._reply.closed or self._reply.full or self._silent:
             return
@@ -185,18 +187,18 @@ class _Push:
             self._subscription.close()
             self._reply.cut(reset=True)
             return
-        self._wait(wait_s)
+        self._schedule_step(wait_s)
 
-    def _wait(self, wait_s: float) -> None:
+    def _schedule_step(self, wait_s: float) -> None:
         """Schedules the next step. An earlier timer is kept, because its step schedules another."""
         if wait_s == float("inf"):
             return
-        at_s = self._loop.time() + wait_s
+        wake_time_s = self._loop.time() + wait_s
         if self._timer is not None and not self._timer.cancelled():
-            if self._loop.time() < self._timer.when() <= at_s:
+            if self._loop.time() < self._timer.when() <= wake_time_s:
                 return
             self._timer.cancel()
-        self._timer = self._loop.call_at(at_s, self.wake)
+        self._timer = self._loop.call_at(wake_time_s, self.wake)
 
     def _send_due(self) -> float:
         """Sends the event that is due, if any, and returns the seconds until the next attempt."""
@@ -206,12 +208,12 @@ class _Push:
         now_ms = self._server.wall_ms()
         event = self._subscription.next_event(now_ms)
         if event is not None:
-            frame = _frame("event", "SubscribeToShardEvent", event, self._codec)
+            frame = _encode_frame("event", "SubscribeToShardEvent", event, self._codec)
             fault = self._subscription.fault
             if fault is None:
                 self._write(frame)
             else:
-                self._break(frame, fault)
+                self._send_with_fault(frame, fault)
         elif self._subscription.ended:
             self._end()
             return float("inf")
@@ -226,14 +228,14 @@ class _Push:
     def _end(self) -> None:
         error = self._subscription.error
         if error is not None:
-            said = {"__type": error.code, "message": error.message}
-            self._write(_frame("exception", error.code, said, self._codec))
+            body = {"__type": error.code, "message": error.message}
+            self._write(_encode_frame("exception", error.code, body, self._codec))
         self._reply.finish()
 
-    def _break(self, frame: bytes, fault: Fault) -> None:
+    def _send_with_fault(self, frame: bytes, fault: Fault) -> None:
         """Sends a frame with the fault applied, which also ends the delivery of events."""
         if fault.kind is FaultKind.SILENCE:
-            self._silent = True  # Not even the expiry after five minutes is sent.
+            self._silent = True  # Send nothing more, even when the subscription expires.
         elif fault.kind is FaultKind.EXCEPTION_FRAME:
             self._subscription.fail(fault.exception())
         elif fault.kind is FaultKind.CORRUPT_CRC:
@@ -242,8 +244,8 @@ class _Push:
             self._write(frame[: len(frame) // 2])
             self._subscription.close()
         else:
-            whole = fault.kind is FaultKind.CUT_BETWEEN_FRAMES
-            self._write(frame if whole else frame[: len(frame) // 2])
+            is_whole_frame = fault.kind is FaultKind.CUT_BETWEEN_FRAMES
+            self._write(frame if is_whole_frame else frame[: len(frame) // 2])
             self._subscription.close()
             self._reply.cut(fault.reset)
 
@@ -284,17 +286,17 @@ class KinesisServer:
     def _handle(self, request: Request, reply: Reply) -> None:
         """Responds immediately, or starts a task if the call has a delay."""
         if request.path.startswith("/_shardlane/"):
-            _administer(self._model, request, reply)
+            _handle_admin_request(self._model, request, reply)
             return
         codec = CBOR if "cbor" in request.headers.get("content-type", "") else JSON
         try:
-            operation, values = _operation(request), codec.decode(request.body)
+            operation, values = _parse_operation(request), codec.decode(request.body)
         except ServiceError as error:
             self._refuse(error, codec, reply)
             return
         before_ms, after_ms = self._model.timing(operation, values)
         if before_ms == after_ms == 0:
-            self._send(self._carried_out(operation, values, codec, 0.0), codec, reply)
+            self._send(self._perform_call(operation, values, codec, 0.0), codec, reply)
         else:
             self._http.run(self._handle_later(operation, values, codec, reply, before_ms, after_ms))
 
@@ -308,11 +310,11 @@ class KinesisServer:
         after_ms: float,
     ) -> None:
         await asyncio.sleep(before_ms / 1000)
-        result = self._carried_out(operation, values, codec, before_ms + after_ms)
+        result = self._perform_call(operation, values, codec, before_ms + after_ms)
         await asyncio.sleep(after_ms / 1000)
         self._send(result, codec, reply)
 
-    def _carried_out(
+    def _perform_call(
         self, operation: str, values: object, codec: Codec, took_ms: float
     ) -> bytes | ServiceError | Subscription | None:
         """Performs the call. Returns None if a fault breaks the connection before the response."""
@@ -320,10 +322,10 @@ class KinesisServer:
         try:
             if operation == SUBSCRIBE:
                 return self._model.subscribe(values, now_ms)
-            answer = self._model.answer(operation, values, now_ms, took_ms=took_ms)
+            response = self._model.answer(operation, values, now_ms, took_ms=took_ms)
             if self._model.loses_answer(operation, values):
                 return None
-            return codec.encode(answer) if answer else b""
+            return codec.encode(response) if response else b""
         except ServiceError as error:
             return error
         except Exception:  # An internal error must produce an error response, not a hang.
@@ -338,18 +340,18 @@ class KinesisServer:
         elif isinstance(result, ServiceError):
             self._refuse(result, codec, reply)
         elif isinstance(result, bytes):
-            reply.send(200, self._headers() | {"content-type": codec.content_type}, result)
+            reply.send(200, self._build_headers() | {"content-type": codec.content_type}, result)
         elif reply.closed:  # The client disconnected while the call was delayed.
             result.close()
         else:
-            _Push(self, result, codec).start(reply, self._headers())
+            _Push(self, result, codec).start(reply, self._build_headers())
 
     def _refuse(self, error: ServiceError, codec: Codec, reply: Reply) -> None:
         headers = {"content-type": codec.content_type, "x-amzn-errortype": error.code}
         body = codec.encode({"__type": error.code, "message": error.message})
-        reply.send(error.status, self._headers() | headers, body)
+        reply.send(error.status, self._build_headers() | headers, body)
 
-    def _headers(self) -> dict[str, str]:
+    def _build_headers(self) -> dict[str, str]:
         """Returns the headers of every response. Clients correct their clock skew from ``date``."""
         request_id = str(uuid4())
         return {
@@ -359,7 +361,7 @@ class KinesisServer:
         }
 
 
-def _operation(request: Request) -> str:
+def _parse_operation(request: Request) -> str:
     """Returns the operation's name. Raises ``UnknownOperationException`` if this is not a Kinesis
     request."""
     target = request.headers.get("x-amz-target", "")
@@ -371,25 +373,25 @@ def _operation(request: Request) -> str:
     return target.removeprefix(_TARGET_PREFIX)
 
 
-def _administer(model: Kinesis, request: Request, reply: Reply) -> None:
+def _handle_admin_request(model: Kinesis, request: Request, reply: Reply) -> None:
     """Serves the health check and the fault plan. GET returns the plan, PUT replaces it with JSON
     in the file format, and DELETE clears it."""
-    status, said = 200, {"status": "ok"}
+    status, response = 200, {"status": "ok"}
     if request.path == FAULTS_PATH:
         try:
             if request.method == "PUT":
                 model.faults = fault_plan(orjson.loads(request.body))
             elif request.method == "DELETE":
                 model.faults = FaultPlan()
-            said = model.faults.as_dict()
+            response = model.faults.as_dict()
             if request.method not in ("GET", "PUT", "DELETE"):
-                said = {"message": "GET shows the faults, PUT replaces, DELETE clears them."}
+                response = {"message": "GET shows the faults, PUT replaces, DELETE clears them."}
                 status = 405
         except ValueError as error:  # This includes JSONDecodeError.
-            status, said = 400, {"message": str(error)}
+            status, response = 400, {"message": str(error)}
     elif request.path != HEALTH_PATH:
-        status, said = 404, {"message": f"The path must be {HEALTH_PATH} or {FAULTS_PATH}."}
-    body = orjson.dumps(said, option=orjson.OPT_INDENT_2 | orjson.OPT_APPEND_NEWLINE)
+        status, response = 404, {"message": f"The path must be {HEALTH_PATH} or {FAULTS_PATH}."}
+    body = orjson.dumps(response, option=orjson.OPT_INDENT_2 | orjson.OPT_APPEND_NEWLINE)
     reply.send(status, {"content-type": "application/json"}, body)
 
 
@@ -411,9 +413,23 @@ def made_tls(certificate: Path) -> ssl.SSLContext:
     context.set_alpn_protocols(["h2", "http/1.1"])
     with tempfile.TemporaryDirectory() as folder:
         key = Path(folder) / "key.pem"
-        made = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -days 30"
-        names = ("-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1")
-        command = (*made.split(), *names, "-keyout", str(key), "-out", str(certificate))
+        base_command = (
+            "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -days 30"
+        )
+        name_options = (
+            "-subj",
+            "/CN=localhost",
+            "-addext",
+            "subjectAltName=DNS:localhost,IP:127.0.0.1",
+        )
+        command = (
+            *base_command.split(),
+            *name_options,
+            "-keyout",
+            str(key),
+            "-out",
+            str(certificate),
+        )
         subprocess.run(command, check=True, capture_output=True)
         context.load_cert_chain(certificate, key)
     return context
@@ -421,10 +437,10 @@ def made_tls(certificate: Path) -> ssl.SSLContext:
 
 def stop_signal() -> asyncio.Event:
     """Returns an event that SIGINT or SIGTERM sets for as long as the loop runs."""
-    stopped = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    return stopped
+    stop_event = asyncio.Event()
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop_event.set)
+    return stop_event
 
 
 async def serve(
@@ -442,11 +458,11 @@ async def serve(
     # hundred records would reduce the write rate by a third.
     gc.set_threshold(100_000, 50, 100)
     server = KinesisServer(model, system_wall_ms, tls=tls)
-    stopped = stop_signal()
+    stop_event = stop_signal()
     try:
-        bound = await server.start(port)
+        bound_port = await server.start(port)
         if ready is not None:
-            ready(bound)
-        await stopped.wait()
+            ready(bound_port)
+        await stop_event.wait()
     finally:
         await server.stop()

@@ -36,34 +36,34 @@ _BOUNDS = frozenset(
 
 
 @cache
-def _service() -> Mapping[str, Any]:
+def _load_service_model() -> Mapping[str, Any]:
     return cast(Mapping[str, Any], Loader().load_service_model("kinesis", "service-2"))
 
 
 def service_operations() -> frozenset[str]:
     """The names of all operations that the installed botocore knows."""
-    return frozenset(_service()["operations"])
+    return frozenset(_load_service_model()["operations"])
 
 
-def _input(operation: str) -> str:
-    return str(_service()["operations"][operation]["input"]["shape"])
+def _get_input_shape(operation: str) -> str:
+    return str(_load_service_model()["operations"][operation]["input"]["shape"])
 
 
 # --- pydantic schemas for shapes ----------------------------------------------------------------
 
 
-def _structure(shape: Mapping[str, Any], json: bool) -> CoreSchema:
-    required = shape.get("required", ())
+def _build_structure_schema(shape: Mapping[str, Any], is_json: bool) -> CoreSchema:
+    required_names = shape.get("required", ())
     fields = {}
     for name, member in shape["members"].items():
-        schema = _schema(member["shape"], json)
-        if name not in required:
+        schema = _build_schema(member["shape"], is_json)
+        if name not in required_names:
             schema = core_schema.nullable_schema(schema)
-        fields[name] = core_schema.typed_dict_field(schema, required=name in required)
+        fields[name] = core_schema.typed_dict_field(schema, required=name in required_names)
     return core_schema.typed_dict_schema(fields)
 
 
-def _string(shape: Mapping[str, Any]) -> CoreSchema:
+def _build_string_schema(shape: Mapping[str, Any]) -> CoreSchema:
     if "enum" in shape:
         return core_schema.literal_schema(shape["enum"])
     pattern = f"^(?:{shape['pattern']})$" if "pattern" in shape else None
@@ -72,29 +72,29 @@ def _string(shape: Mapping[str, Any]) -> CoreSchema:
     )
 
 
-def _seconds(value: Any) -> Any:
+def _convert_to_seconds(value: Any) -> Any:
     return value.timestamp() if isinstance(value, datetime) else value
 
 
 @cache
-def _schema(name: str, json: bool) -> CoreSchema:
-    shape = _service()["shapes"][name]
+def _build_schema(name: str, is_json: bool) -> CoreSchema:
+    shape = _load_service_model()["shapes"][name]
     match shape["type"]:
         case "structure":
-            return _structure(shape, json)
+            return _build_structure_schema(shape, is_json)
         case "list":
-            member = _schema(shape["member"]["shape"], json)
+            member = _build_schema(shape["member"]["shape"], is_json)
             return core_schema.list_schema(
                 member, min_length=shape.get("min"), max_length=shape.get("max")
             )
         case "map":
-            key, value = (_schema(shape[part]["shape"], json) for part in ("key", "value"))
+            key, value = (_build_schema(shape[part]["shape"], is_json) for part in ("key", "value"))
             return core_schema.dict_schema(
                 key, value, min_length=shape.get("min"), max_length=shape.get("max")
             )
         case "string":
-            return _string(shape)
-        case "blob" if json:
+            return _build_string_schema(shape)
+        case "blob" if is_json:
             return core_schema.str_schema(strict=True, pattern=_BASE64)
         case "blob":
             return core_schema.bytes_schema()
@@ -102,14 +102,14 @@ def _schema(name: str, json: bool) -> CoreSchema:
             return core_schema.bool_schema(strict=True)
         case "timestamp":
             number = core_schema.float_schema(strict=True, ge=-1e12, le=1e12)
-            return core_schema.no_info_before_validator_function(_seconds, number)
+            return core_schema.no_info_before_validator_function(_convert_to_seconds, number)
         case _:
             return core_schema.int_schema(strict=True, ge=shape.get("min"), le=shape.get("max"))
 
 
 @cache
-def _validator(operation: str, json: bool) -> SchemaValidator:
-    return SchemaValidator(_schema(_input(operation), json))
+def _build_validator(operation: str, is_json: bool) -> SchemaValidator:
+    return SchemaValidator(_build_schema(_get_input_shape(operation), is_json))
 
 
 def checked(operation: str, request: object) -> dict[str, Any]:
@@ -119,8 +119,8 @@ def checked(operation: str, request: object) -> dict[str, Any]:
     Raises ``ServiceError``: a ``SerializationException`` for a wrong type, or one
     ``ValidationException`` in the service's wording for all constraint violations.
     """
-    json = isinstance(request, bytes)
-    validator = _validator(operation, json)
+    is_json = isinstance(request, bytes)
+    validator = _build_validator(operation, is_json)
     try:
         values = (
             validator.validate_json(request or b"{}")
@@ -128,7 +128,9 @@ def checked(operation: str, request: object) -> dict[str, Any]:
             else validator.validate_python(request)
         )
     except ValidationError as error:
-        problems = [text for each in error.errors() for text in _problems(operation, each)]
+        problems = [
+            text for detail in error.errors() for text in _describe_problems(operation, detail)
+        ]
         count = "1 validation error" if len(problems) == 1 else f"{len(problems)} validation errors"
         raise validation(f"{count} detected: {'; '.join(problems[:10])}") from None
     return {name: value for name, value in values.items() if value is not None}
@@ -137,29 +139,29 @@ def checked(operation: str, request: object) -> dict[str, Any]:
 # --- error messages in the service's wording ----------------------------------------------------
 
 
-def _problems(operation: str, error: Any) -> Iterator[str]:
+def _describe_problems(operation: str, error: Any) -> Iterator[str]:
     """Yields a message for each violation. Raises ``SerializationException`` for a wrong type."""
-    path, shape = _located(operation, error["loc"])
-    value, where = error["input"], f"at '{path}' failed to satisfy constraint: Member must"
+    path, shape = _locate_error(operation, error["loc"])
+    value, violation_text = error["input"], f"at '{path}' failed to satisfy constraint: Member must"
     if error["type"] == "missing" or value is None:
-        yield f"Value null {where} not be null"
+        yield f"Value null {violation_text} not be null"
         return
     wrong_type = shape["type"] == "string" and not isinstance(value, str)
     if wrong_type or error["type"] not in _BOUNDS or shape["type"] in ("blob", "timestamp"):
         raise serialization(f"{path or 'The body'}: {error['msg']}.")
-    several = isinstance(value, (list, dict))
-    shown = f"a {shape['type']} of {len(value)}" if several else str(value)
-    if len(shown) > _SHOWN_CHARACTERS:
-        shown = shown[:_SHOWN_CHARACTERS] + "…"
-    for constraint in _broken(shape, value):
-        yield f"Value '{shown}' {where} {constraint}"
+    is_collection = isinstance(value, (list, dict))
+    value_text = f"a {shape['type']} of {len(value)}" if is_collection else str(value)
+    if len(value_text) > _SHOWN_CHARACTERS:
+        value_text = value_text[:_SHOWN_CHARACTERS] + "…"
+    for constraint in _find_violations(shape, value):
+        yield f"Value '{value_text}' {violation_text} {constraint}"
 
 
-def _located(operation: str, place: Sequence[str | int]) -> tuple[str, Mapping[str, Any]]:
+def _locate_error(operation: str, location: Sequence[str | int]) -> tuple[str, Mapping[str, Any]]:
     """Returns an error's path, such as ``records.2.member.partitionKey``, and the shape there."""
-    shapes, path = _service()["shapes"], []
-    shape = shapes[_input(operation)]
-    for part in place:
+    shapes, path = _load_service_model()["shapes"], []
+    shape = shapes[_get_input_shape(operation)]
+    for part in location:
         if shape["type"] == "structure":
             shape = shapes[shape["members"][part]["shape"]]
             path.append(str(part)[:1].lower() + str(part)[1:])
@@ -169,7 +171,7 @@ def _located(operation: str, place: Sequence[str | int]) -> tuple[str, Mapping[s
     return ".".join(path), shape
 
 
-def _broken(shape: Mapping[str, Any], value: Any) -> Iterator[str]:
+def _find_violations(shape: Mapping[str, Any], value: Any) -> Iterator[str]:
     """Yields every constraint that the value violates, because pydantic reports only the first."""
     measure, size = ("value", value) if isinstance(value, int) else ("length", len(value))
     if size < shape.get("min", size):

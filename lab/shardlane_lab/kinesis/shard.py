@@ -132,7 +132,8 @@ class StoredRecord:
     ) -> None:
         self.sequence_number = sequence_number
         self.partition_key = partition_key
-        """None if the stream has the distribution strategy AUTO and the producer gave no key."""
+        """The partition key, or None if the stream has the distribution strategy AUTO and the
+        producer gave no key."""
         self._data = data
         """The data as it was received: bytes or base64 text."""
         self.size_bytes = size_bytes
@@ -153,14 +154,14 @@ class StoredRecord:
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the record in boto3's format, but with the timestamp in seconds."""
-        shown: dict[str, Any] = {
+        record: dict[str, Any] = {
             "SequenceNumber": self.sequence_number,
             "ApproximateArrivalTimestamp": self.arrival_ms / 1000.0,
             "Data": self.data,
         }
         if self.partition_key is not None:
-            shown["PartitionKey"] = self.partition_key
-        return shown
+            record["PartitionKey"] = self.partition_key
+        return record
 
     def as_json(self) -> bytes:
         """Returns the record as JSON, which is cached for the shard's other readers."""
@@ -286,15 +287,15 @@ class Shard:
         visibility_ms: float,
     ) -> StoredRecord:
         """Appends a record. ``written_ms`` never decreases, even if the caller's clock does."""
-        last = self._records[-1] if self._records else None
-        if last is not None and last.written_ms > now_ms:
-            now_ms = last.written_ms
+        last_record = self._records[-1] if self._records else None
+        if last_record is not None and last_record.written_ms > now_ms:
+            now_ms = last_record.written_ms
         visible_ms = now_ms + visibility_ms
         arrival_ms = int(now_ms + skew_ms)
-        if last is not None:
-            if last.visible_ms > visible_ms:
-                visible_ms = last.visible_ms
-            if last.arrival_ms > arrival_ms:
+        if last_record is not None:
+            if last_record.visible_ms > visible_ms:
+                visible_ms = last_record.visible_ms
+            if last_record.arrival_ms > arrival_ms:
                 self._arrivals_in_order = False
         self._written_bytes += size_bytes
         record = StoredRecord(
@@ -312,10 +313,10 @@ class Shard:
 
     def trim(self, horizon_ms: float) -> None:
         """Removes the records that were written before ``horizon_ms``."""
-        first = self.first_index
-        if first == self.end_index or self.record(first).written_ms >= horizon_ms:
+        first_index = self.first_index
+        if first_index == self.end_index or self.record(first_index).written_ms >= horizon_ms:
             return
-        stop = bisect_left(self._records, horizon_ms, lo=first - self._base, key=_WRITTEN)
+        stop = bisect_left(self._records, horizon_ms, lo=first_index - self._base, key=_WRITTEN)
         self._trimmed_bytes = self._records[stop - 1].end_bytes
         self.first_index = self._base + stop
         if stop == len(self._records) or (stop > _COMPACT_FROM and stop * 2 > len(self._records)):
@@ -336,10 +337,12 @@ class Shard:
             stop = bisect_right(self._records, now_ms, lo=start, hi=stop, key=_VISIBLE)
         if stop <= start:
             return ()
-        before = self._records[start].end_bytes - self._records[start].size_bytes
-        if self._records[stop - 1].end_bytes - before > byte_cap:
-            cut = bisect_right(self._records, before + byte_cap, lo=start, hi=stop, key=_END_BYTES)
-            stop = max(cut, start + 1)
+        start_bytes = self._records[start].end_bytes - self._records[start].size_bytes
+        if self._records[stop - 1].end_bytes - start_bytes > byte_cap:
+            limit_index = bisect_right(
+                self._records, start_bytes + byte_cap, lo=start, hi=stop, key=_END_BYTES
+            )
+            stop = max(limit_index, start + 1)
         return self._records[start:stop]
 
     def index_at_time(self, at_ms: float) -> int:
@@ -367,12 +370,12 @@ class Shard:
     def position_number(self, index: int) -> str:
         """Returns a sequence number between the records at ``index - 1`` and ``index``."""
         if index > self._base:
-            return self.numbers.at(self._counter_at(index - 1) + 1)
+            return self.numbers.at(self._get_counter_at(index - 1) + 1)
         if index == self.end_index:
             return self.numbers.at(self.numbers.counter + 1)
-        return self.numbers.at(self._counter_at(index) - 1)
+        return self.numbers.at(self._get_counter_at(index) - 1)
 
-    def _counter_at(self, index: int) -> int:
+    def _get_counter_at(self, index: int) -> int:
         counter = self.numbers.counter_of(self.record(index).sequence_number)
         assert counter is not None  # The record belongs to this shard.
         return counter
@@ -383,10 +386,12 @@ class Shard:
         numbers = {"StartingSequenceNumber": self.numbers.at(0)}
         if not self.open:
             numbers["EndingSequenceNumber"] = self.numbers.largest
-        shown: dict[str, Any] = {"ShardId": self.shard_id}
+        description: dict[str, Any] = {"ShardId": self.shard_id}
         names = ("ParentShardId", "AdjacentParentShardId")
-        shown |= {name: each.shard_id for name, each in zip(names, self.parents, strict=False)}
-        return shown | {"HashKeyRange": self.keys.as_dict(), "SequenceNumberRange": numbers}
+        description |= {
+            name: parent.shard_id for name, parent in zip(names, self.parents, strict=False)
+        }
+        return description | {"HashKeyRange": self.keys.as_dict(), "SequenceNumberRange": numbers}
 
     def child_shards(self) -> list[dict[str, Any]]:
         """Returns the ``ChildShards`` field for the last response from a closed shard."""

@@ -43,7 +43,7 @@ def create_stream(call: Call) -> dict[str, Any]:
     name = request["StreamName"]
     if account.existing(name, now_ms) is not None:
         raise errors.in_use(f"Stream {name} under account {account.account} already exists.")
-    settings = _settings(call)
+    settings = _parse_settings(call)
     count = request.get("ShardCount", _DEFAULT_SHARDS)
     _check_creating(call)
     account.check_shard_room(count)
@@ -64,7 +64,7 @@ def create_stream(call: Call) -> dict[str, Any]:
     return {}
 
 
-def _settings(call: Call) -> StreamSettings:
+def _parse_settings(call: Call) -> StreamSettings:
     request = call.request
     settings = StreamSettings(
         mode=request.get("StreamModeDetails", {}).get("StreamMode", "PROVISIONED"),
@@ -81,12 +81,15 @@ def _settings(call: Call) -> StreamSettings:
 
 
 def _check_creating(call: Call) -> None:
-    most = call.account.limits.creating_streams
+    max_creating = call.account.limits.creating_streams
     streams = call.account.settled_streams(call.now_ms)
-    if most is not None and sum(stream.status == "CREATING" for stream in streams) >= most:
+    if (
+        max_creating is not None
+        and sum(stream.status == "CREATING" for stream in streams) >= max_creating
+    ):
         raise errors.limit_exceeded(
             f"This request would exceed the number of streams that may be in status CREATING: "
-            f"{most}."
+            f"{max_creating}."
         )
 
 
@@ -117,34 +120,38 @@ def delete_stream(call: Call) -> dict[str, Any]:
 
 def list_streams(call: Call) -> dict[str, Any]:
     request = call.request
-    after = request.get("ExclusiveStartStreamName", request.get("NextToken", ""))
+    start_name = request.get("ExclusiveStartStreamName", request.get("NextToken", ""))
     limit = request.get("Limit", 100)
-    streams = [s for s in call.account.settled_streams(call.now_ms) if s.name > after]
-    summary = (
+    streams = [
+        stream for stream in call.account.settled_streams(call.now_ms) if stream.name > start_name
+    ]
+    summary_fields = (
         "StreamName",
         "StreamARN",
         "StreamStatus",
         "StreamModeDetails",
         "StreamCreationTimestamp",
     )
-    described = [stream.described() for stream in streams[:limit]]
-    answer: dict[str, Any] = {
+    descriptions = [stream.described() for stream in streams[:limit]]
+    response: dict[str, Any] = {
         "StreamNames": [stream.name for stream in streams[:limit]],
         "HasMoreStreams": len(streams) > limit,
-        "StreamSummaries": [{name: each[name] for name in summary} for each in described],
+        "StreamSummaries": [
+            {name: description[name] for name in summary_fields} for description in descriptions
+        ],
     }
-    return answer | ({"NextToken": streams[limit - 1].name} if len(streams) > limit else {})
+    return response | ({"NextToken": streams[limit - 1].name} if len(streams) > limit else {})
 
 
 def describe_stream(call: Call) -> dict[str, Any]:
     stream = call.account.stream(call.request, call.now_ms)
     limit = call.request.get("Limit", 100)
     shards = stream.listed(call.now_ms, call.request.get("ExclusiveStartShardId", ""))
-    shown = {
+    shard_page = {
         "Shards": [shard.as_dict() for shard in shards[:limit]],
         "HasMoreShards": len(shards) > limit,
     }
-    return {"StreamDescription": stream.described() | shown}
+    return {"StreamDescription": stream.described() | shard_page}
 
 
 def describe_stream_summary(call: Call) -> dict[str, Any]:
@@ -155,9 +162,9 @@ def describe_stream_summary(call: Call) -> dict[str, Any]:
         "MaxRecordSizeInKiB": stream.settings.max_record_kib,
         "RecordDistributionStrategy": stream.settings.distribution,
     }
-    warm = stream.settings.warm_mibps
-    if warm is not None:
-        summary["WarmThroughput"] = {"TargetMiBps": warm, "CurrentMiBps": warm}
+    warm_mibps = stream.settings.warm_mibps
+    if warm_mibps is not None:
+        summary["WarmThroughput"] = {"TargetMiBps": warm_mibps, "CurrentMiBps": warm_mibps}
     return {"StreamDescriptionSummary": summary}
 
 
@@ -167,7 +174,7 @@ def describe_limits(call: Call) -> dict[str, Any]:
     return {
         "ShardLimit": account.limits.shards_per_account or 1_000_000,
         "OpenShardCount": account.open_shard_count,
-        "OnDemandStreamCount": sum(s.settings.mode == "ON_DEMAND" for s in streams),
+        "OnDemandStreamCount": sum(stream.settings.mode == "ON_DEMAND" for stream in streams),
         "OnDemandStreamCountLimit": 50,
     }
 
@@ -181,26 +188,28 @@ _WITH_TOKEN = ("StreamName", "StreamCreationTimestamp", "ExclusiveStartShardId",
 def list_shards(call: Call) -> dict[str, Any]:
     account, request, now_ms = call.account, call.request, call.now_ms
     if "NextToken" in request:
-        stream, options, after = _next_shards(call)
+        stream, options, after_id = _parse_shard_token(call)
     else:
-        stream, options = account.stream(request, now_ms), _shard_options(request)
-        after = request.get("ExclusiveStartShardId", "")
+        stream, options = account.stream(request, now_ms), _parse_shard_filter(request)
+        after_id = request.get("ExclusiveStartShardId", "")
     if not stream.list_shards.allows(now_ms, 1):
         raise errors.limit_exceeded(f"Rate exceeded for ListShards of stream {stream.name}.")
     stream.list_shards.charge(now_ms, 1)
-    shards = _filtered(stream, stream.listed(now_ms, after), options, now_ms)
+    shards = _filter_shards(stream, stream.listed(now_ms, after_id), options, now_ms)
     limit = request.get("MaxResults", 1000)
-    answer: dict[str, Any] = {"Shards": [shard.as_dict() for shard in shards[:limit]]}
+    response: dict[str, Any] = {"Shards": [shard.as_dict() for shard in shards[:limit]]}
     if len(shards) > limit:
-        last = shards[limit - 1].shard_id
-        answer["NextToken"] = Page(call.operation, stream.generation, last, now_ms, options).text()
-    return answer
+        last_id = shards[limit - 1].shard_id
+        response["NextToken"] = Page(
+            call.operation, stream.generation, last_id, now_ms, options
+        ).text()
+    return response
 
 
-def _next_shards(call: Call) -> tuple[Stream, dict[str, Any], str]:
-    beside = [name for name in _WITH_TOKEN if name in call.request]
-    if beside:
-        raise errors.invalid_argument(f"NextToken and {beside[0]} cannot be provided together.")
+def _parse_shard_token(call: Call) -> tuple[Stream, dict[str, Any], str]:
+    conflicts = [name for name in _WITH_TOKEN if name in call.request]
+    if conflicts:
+        raise errors.invalid_argument(f"NextToken and {conflicts[0]} cannot be provided together.")
     token = call.next_page()
     stream = call.account.generations.get(token.generation)
     if stream is None:
@@ -211,7 +220,7 @@ def _next_shards(call: Call) -> tuple[Stream, dict[str, Any], str]:
     return stream, token.options, token.after
 
 
-def _shard_options(request: dict[str, Any]) -> dict[str, Any]:
+def _parse_shard_filter(request: dict[str, Any]) -> dict[str, Any]:
     """Returns the validated ``ShardFilter``, which applies to every page."""
     options: dict[str, Any] = request.get("ShardFilter", {"Type": "FROM_TRIM_HORIZON"})
     kind = options["Type"]
@@ -220,33 +229,39 @@ def _shard_options(request: dict[str, Any]) -> dict[str, Any]:
         ("ShardId", ("AFTER_SHARD_ID",)),
     ):
         if (kind in kinds) != (options.get(member) is not None):
-            needs = "needs a" if kind in kinds else "takes no"
-            raise errors.invalid_argument(f"ShardFilter of type {kind} {needs} {member}.")
+            requirement = "needs a" if kind in kinds else "takes no"
+            raise errors.invalid_argument(f"ShardFilter of type {kind} {requirement} {member}.")
     return options
 
 
-def _filtered(
+def _filter_shards(
     stream: Stream, shards: list[Shard], options: dict[str, Any], now_ms: float
 ) -> list[Shard]:
     kind = options["Type"]
     if kind == "AFTER_SHARD_ID":
-        after = {shard.number for shard in stream.listed(now_ms, options["ShardId"])}
-        return [shard for shard in shards if shard.number in after]
+        later_numbers = {shard.number for shard in stream.listed(now_ms, options["ShardId"])}
+        return [shard for shard in shards if shard.number in later_numbers]
     if kind == "AT_LATEST":
         return [shard for shard in shards if shard.open]
     if kind == "FROM_TRIM_HORIZON":
         return shards
-    at_ms = max(
+    timestamp_ms = max(
         stream.horizon_ms(now_ms), stream.created_ms, (options.get("Timestamp") or 0) * 1000
     )
-    alive = [s for s in shards if s.closed_ms is None or s.closed_ms >= at_ms]
-    return alive if kind == "FROM_TIMESTAMP" else [s for s in alive if s.born_ms <= at_ms]
+    live_shards = [
+        shard for shard in shards if shard.closed_ms is None or shard.closed_ms >= timestamp_ms
+    ]
+    return (
+        live_shards
+        if kind == "FROM_TIMESTAMP"
+        else [shard for shard in live_shards if shard.born_ms <= timestamp_ms]
+    )
 
 
-# --- settings: retention is obeyed, the rest is checked and echoed ----------------------------
+# --- settings: retention is enforced, the rest is validated and stored ------------------------
 
 
-def _updating(call: Call, stream: Stream) -> dict[str, Any]:
+def _mark_updating(call: Call, stream: Stream) -> dict[str, Any]:
     """Sets the status to UPDATING for the configured delay. The new setting applies immediately."""
     due_ms = call.now_ms + call.account.delays.status_change_ms
     stream.change(Change(due_ms, "UPDATING", lambda _at_ms: None))
@@ -255,99 +270,100 @@ def _updating(call: Call, stream: Stream) -> dict[str, Any]:
 
 
 def increase_stream_retention_period(call: Call) -> dict[str, Any]:
-    return _retain(call, "shorter", "Decrease")
+    return _set_retention(call, "shorter", "Decrease")
 
 
 def decrease_stream_retention_period(call: Call) -> dict[str, Any]:
-    return _retain(call, "longer", "Increase")
+    return _set_retention(call, "longer", "Increase")
 
 
-def _retain(call: Call, wrong_way: str, other: str) -> dict[str, Any]:
+def _set_retention(call: Call, comparison: str, other_api: str) -> dict[str, Any]:
     stream = call.account.active_stream(call.request, call.now_ms)
-    hours, present = call.request["RetentionPeriodHours"], stream.settings.retention_h
-    (least, most), asked = _RETENTION_H, f"Requested retention period ({hours} hours)"
-    if hours < least:
+    hours, current_hours = call.request["RetentionPeriodHours"], stream.settings.retention_h
+    (min_hours, max_hours), subject = _RETENTION_H, f"Requested retention period ({hours} hours)"
+    if hours < min_hours:
         raise errors.invalid_argument(
-            f"Minimum allowed retention period is {least} hours. {asked} is too short."
+            f"Minimum allowed retention period is {min_hours} hours. {subject} is too short."
         )
-    if hours > most:
+    if hours > max_hours:
         raise errors.invalid_argument(
-            f"Maximum allowed retention period is {most} hours. {asked} is too long."
+            f"Maximum allowed retention period is {max_hours} hours. {subject} is too long."
         )
-    if hours < present if wrong_way == "shorter" else hours > present:
+    if hours < current_hours if comparison == "shorter" else hours > current_hours:
         raise errors.invalid_argument(
-            f"{asked} for stream {stream.name} can not be {wrong_way} than existing retention "
-            f"period ({present} hours). Use {other}RetentionPeriod API."
+            f"{subject} for stream {stream.name} can not be {comparison} than existing retention "
+            f"period ({current_hours} hours). Use {other_api}RetentionPeriod API."
         )
     stream.trim(call.now_ms)  # A longer retention period does not restore expired records.
     stream.settings.retention_h = hours
-    return _updating(call, stream)
+    return _mark_updating(call, stream)
 
 
 def start_stream_encryption(call: Call) -> dict[str, Any]:
     stream = call.account.active_stream(call.request, call.now_ms)
     stream.settings.encryption = call.request["EncryptionType"]
     stream.settings.key_id = call.request["KeyId"]
-    return _updating(call, stream)
+    return _mark_updating(call, stream)
 
 
 def stop_stream_encryption(call: Call) -> dict[str, Any]:
     stream = call.account.active_stream(call.request, call.now_ms)
     stream.settings.encryption, stream.settings.key_id = "NONE", None
-    return _updating(call, stream)
+    return _mark_updating(call, stream)
 
 
 def enable_enhanced_monitoring(call: Call) -> dict[str, Any]:
-    return _monitor(call, wanted=True)
+    return _set_monitoring(call, enable=True)
 
 
 def disable_enhanced_monitoring(call: Call) -> dict[str, Any]:
-    return _monitor(call, wanted=False)
+    return _set_monitoring(call, enable=False)
 
 
-def _monitor(call: Call, wanted: bool) -> dict[str, Any]:
+def _set_monitoring(call: Call, enable: bool) -> dict[str, Any]:
     """Enables or disables the shard-level metrics that the request names."""
     stream = call.account.active_stream(call.request, call.now_ms)
-    asked, before = call.request["ShardLevelMetrics"], stream.settings.shard_metrics
-    after = [
+    metric_names, current_metrics = call.request["ShardLevelMetrics"], stream.settings.shard_metrics
+    desired_metrics = [
         name
         for name in _SHARD_METRICS
-        if (wanted if name in asked or "ALL" in asked else name in before)
+        if (enable if name in metric_names or "ALL" in metric_names else name in current_metrics)
     ]
-    stream.settings.shard_metrics = after
-    _updating(call, stream)
+    stream.settings.shard_metrics = desired_metrics
+    _mark_updating(call, stream)
     return {
         "StreamName": stream.name,
         "StreamARN": stream.arn,
-        "CurrentShardLevelMetrics": before,
-        "DesiredShardLevelMetrics": after,
+        "CurrentShardLevelMetrics": current_metrics,
+        "DesiredShardLevelMetrics": desired_metrics,
     }
 
 
 def update_stream_mode(call: Call) -> dict[str, Any]:
     stream = call.account.active_stream(call.request, call.now_ms)
     stream.settings.mode = call.request["StreamModeDetails"]["StreamMode"]
-    return _updating(call, stream)
+    return _mark_updating(call, stream)
 
 
 def update_max_record_size(call: Call) -> dict[str, Any]:
     stream = call.account.active_stream(call.request, call.now_ms)
     stream.settings.max_record_kib = call.request["MaxRecordSizeInKiB"]
-    return _updating(call, stream)
+    return _mark_updating(call, stream)
 
 
 def put_resource_policy(call: Call) -> dict[str, Any]:
-    _stream(call).settings.policy = call.request["Policy"]
+    _get_stream(call).settings.policy = call.request["Policy"]
     return {}
 
 
 def get_resource_policy(call: Call) -> dict[str, Any]:
-    """Returns an empty object instead of an error if there is no policy, as recorded on AWS."""
-    return {"Policy": _stream(call).settings.policy or "{}"}
+    """Returns the stream's resource policy. If there is none, the policy is an empty object instead
+    of an error, as recorded on AWS."""
+    return {"Policy": _get_stream(call).settings.policy or "{}"}
 
 
 def delete_resource_policy(call: Call) -> dict[str, Any]:
-    settings = _stream(call).settings
+    settings = _get_stream(call).settings
     if settings.policy is None:
         raise errors.not_found(f"No resource policy found for {call.request['ResourceARN']}.")
     settings.policy = None
@@ -379,13 +395,13 @@ def checked_tags(call: Call, present: dict[str, str], added: dict[str, str]) -> 
 
 
 def add_tags_to_stream(call: Call) -> dict[str, Any]:
-    tags = _tags(call)
+    tags = _get_tags(call)
     tags.update(checked_tags(call, tags, call.request["Tags"]))
     return {}
 
 
 def remove_tags_from_stream(call: Call) -> dict[str, Any]:
-    tags = _tags(call)
+    tags = _get_tags(call)
     for key in call.request["TagKeys"]:
         tags.pop(key, None)
     return {}
@@ -395,30 +411,30 @@ tag_resource, untag_resource = add_tags_to_stream, remove_tags_from_stream
 
 
 def list_tags_for_stream(call: Call) -> dict[str, Any]:
-    tags = _tags(call)
+    tags = _get_tags(call)
     keys = [key for key in sorted(tags) if key > call.request.get("ExclusiveStartTagKey", "")]
     limit = call.request.get("Limit", 50)
-    return {"Tags": _pairs(tags, keys[:limit]), "HasMoreTags": len(keys) > limit}
+    return {"Tags": _format_tags(tags, keys[:limit]), "HasMoreTags": len(keys) > limit}
 
 
 def list_tags_for_resource(call: Call) -> dict[str, Any]:
-    tags = _tags(call)
-    return {"Tags": _pairs(tags, sorted(tags))}
+    tags = _get_tags(call)
+    return {"Tags": _format_tags(tags, sorted(tags))}
 
 
-def _pairs(tags: dict[str, str], keys: Sequence[str]) -> list[dict[str, str]]:
+def _format_tags(tags: dict[str, str], keys: Sequence[str]) -> list[dict[str, str]]:
     return [{"Key": key, "Value": tags[key]} for key in keys]
 
 
-def _tags(call: Call) -> dict[str, str]:
+def _get_tags(call: Call) -> dict[str, str]:
     """Returns the tags of the stream or consumer that the request names."""
     if "/consumer/" in call.request.get("ResourceARN", ""):
         consumer = {"ConsumerARN": call.request["ResourceARN"]}
         return call.account.consumer(consumer, call.now_ms)[1].tags
-    return _stream(call).settings.tags
+    return _get_stream(call).settings.tags
 
 
-def _stream(call: Call) -> Stream:
+def _get_stream(call: Call) -> Stream:
     """Returns the stream that ``StreamName``, ``StreamARN`` or ``ResourceARN`` names."""
     arn = {"StreamARN": call.request["ResourceARN"]} if "ResourceARN" in call.request else {}
     return call.account.stream(call.request | arn, call.now_ms)
@@ -428,25 +444,25 @@ def _stream(call: Call) -> Stream:
 
 
 def split_shard(call: Call) -> dict[str, Any]:
-    stream = _provisioned_stream(call)
-    shard = _open_shard(call, stream, call.request["ShardToSplit"])
-    at = int(call.request["NewStartingHashKey"])
-    if not shard.keys.start + 1 < at < shard.keys.end:
+    stream = _get_provisioned_stream(call)
+    shard = _get_open_shard(call, stream, call.request["ShardToSplit"])
+    key = int(call.request["NewStartingHashKey"])
+    if not shard.keys.start + 1 < key < shard.keys.end:
         raise errors.invalid_argument(
-            f"NewStartingHashKey {at} used in SplitShard() on shard {shard.shard_id} in stream "
+            f"NewStartingHashKey {key} used in SplitShard() on shard {shard.shard_id} in stream "
             f"{stream.name} under account {call.account.account} is not both greater than one "
             f"plus the shard's StartingHashKey {shard.keys.start} and less than the shard's "
             f"EndingHashKey {shard.keys.end}."
         )
     call.account.check_shard_room(1)
-    _reshard(call, stream, [split(shard.keys, at)])
+    _reshard(call, stream, [split(shard.keys, key)])
     return {}
 
 
 def merge_shards(call: Call) -> dict[str, Any]:
-    stream, request = _provisioned_stream(call), call.request
-    shard = _open_shard(call, stream, request["ShardToMerge"])
-    other = _open_shard(call, stream, request["AdjacentShardToMerge"])
+    stream, request = _get_provisioned_stream(call), call.request
+    shard = _get_open_shard(call, stream, request["ShardToMerge"])
+    other = _get_open_shard(call, stream, request["AdjacentShardToMerge"])
     if shard.keys.end + 1 != other.keys.start:
         raise errors.invalid_argument(
             f"Shards {shard.shard_id} and {other.shard_id} in stream {stream.name} under account "
@@ -457,39 +473,39 @@ def merge_shards(call: Call) -> dict[str, Any]:
 
 
 def update_shard_count(call: Call) -> dict[str, Any]:
-    stream, target = _provisioned_stream(call), call.request["TargetShardCount"]
-    current = len(stream.open_shards)
-    _check_scaling(call, stream, current, target)
-    call.account.check_shard_room(target - current)
+    stream, target_count = _get_provisioned_stream(call), call.request["TargetShardCount"]
+    current_count = len(stream.open_shards)
+    _check_scaling(call, stream, current_count, target_count)
+    call.account.check_shard_room(target_count - current_count)
     stream.scaled_ms.append(call.now_ms)
-    _reshard(call, stream, steps_to([shard.keys for shard in stream.open_shards], target))
+    _reshard(call, stream, steps_to([shard.keys for shard in stream.open_shards], target_count))
     return {
         "StreamName": stream.name,
-        "CurrentShardCount": current,
-        "TargetShardCount": target,
+        "CurrentShardCount": current_count,
+        "TargetShardCount": target_count,
         "StreamARN": stream.arn,
     }
 
 
-def _check_scaling(call: Call, stream: Stream, current: int, target: int) -> None:
-    per_day = call.account.limits.scalings_per_day
-    if per_day is None:
+def _check_scaling(call: Call, stream: Stream, current_count: int, target_count: int) -> None:
+    max_per_day = call.account.limits.scalings_per_day
+    if max_per_day is None:
         return
     while stream.scaled_ms and stream.scaled_ms[0] <= call.now_ms - _MS_PER_DAY:
         stream.scaled_ms.popleft()
-    if len(stream.scaled_ms) >= per_day:
+    if len(stream.scaled_ms) >= max_per_day:
         raise errors.limit_exceeded(
-            f"Stream {stream.name} was scaled {per_day} times in the last 24 hours."
+            f"Stream {stream.name} was scaled {max_per_day} times in the last 24 hours."
         )
-    if not current <= 2 * target <= 4 * current:
-        bound = "up over double" if target > current else "down below half"
+    if not current_count <= 2 * target_count <= 4 * current_count:
+        bound = "up over double" if target_count > current_count else "down below half"
         raise errors.limit_exceeded(
             f"UpdateShardCount cannot scale {bound} your current open shard count. Current open "
-            f"shard count: {current} Target shard count: {target}"
+            f"shard count: {current_count} Target shard count: {target_count}"
         )
 
 
-def _provisioned_stream(call: Call) -> Stream:
+def _get_provisioned_stream(call: Call) -> Stream:
     stream = call.account.active_stream(call.request, call.now_ms)
     if stream.settings.mode != "PROVISIONED":
         raise errors.validation(
@@ -499,7 +515,7 @@ def _provisioned_stream(call: Call) -> Stream:
     return stream
 
 
-def _open_shard(call: Call, stream: Stream, shard_id: str) -> Shard:
+def _get_open_shard(call: Call, stream: Stream, shard_id: str) -> Shard:
     shard = call.account.shard(stream, shard_id, call.now_ms)
     if not shard.open:
         raise errors.invalid_argument(
