@@ -1,1 +1,1 @@
-"""Plays failures against a Lambda consumer in virtual time."""
+"""Simulates failures of a Lambda consumer in virtual time."""

@@ -10,18 +10,22 @@ _REFILLS_PER_S = 10
 
 
 class _Bucket:
-    """Holds the units of one second, so there is no burst capacity."""
+    """A token bucket that holds at most one second's capacity units, so it allows no burst."""
 
     def __init__(self, units_per_s: int) -> None:
         self.units = self._units_per_s = units_per_s
         self._refills = 0
 
     def refill(self, now_s: float) -> int:
-        """Return the available units. One process may be slightly ahead of the next caller."""
-        if (due := int(now_s * _REFILLS_PER_S) - self._refills) > 0:
-            added = due * self._units_per_s // _REFILLS_PER_S
-            self.units = min(self._units_per_s, self.units + added)
-            self._refills += due
+        """Add the units that have accrued by ``now_s``, and return the available units.
+
+        An earlier time adds nothing, because one process's clock may be slightly ahead of the next
+        caller's.
+        """
+        if (due_refills := int(now_s * _REFILLS_PER_S) - self._refills) > 0:
+            new_units = due_refills * self._units_per_s // _REFILLS_PER_S
+            self.units = min(self._units_per_s, self.units + new_units)
+            self._refills += due_refills
         return self.units
 
 
@@ -34,17 +38,18 @@ class Capacity:
         self._partitions: dict[str, _Bucket] = {}
 
     def available(self, now_s: float, partitions: Iterable[str]) -> int:
-        """Return the units that are left in the table and in each of these partitions."""
-        buckets = (self._table, *map(self._partition, partitions))
+        """Return the fewest units that are left in the table or in any of these partitions."""
+        buckets = (self._table, *map(self._get_bucket, partitions))
         return min(bucket.refill(now_s) for bucket in buckets)
 
     def charge(self, units: Mapping[str, int]) -> None:
-        """Use units by partition. A large request leaves a debt, which later refills repay."""
+        """Deduct the units from each partition and from the table. A large request can leave a
+        negative balance, which later refills make up."""
         for partition, count in units.items():
-            self._partition(partition).units -= count
+            self._get_bucket(partition).units -= count
             self._table.units -= count
 
-    def _partition(self, name: str) -> _Bucket:
+    def _get_bucket(self, name: str) -> _Bucket:
         if name not in self._partitions:
             self._partitions[name] = _Bucket(self._partition_units_per_s)
         return self._partitions[name]

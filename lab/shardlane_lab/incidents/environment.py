@@ -77,7 +77,11 @@ class ExecutionEnvironment:
         return int((self._deadline_s - self._now_s) * 1_000)
 
     def sleep_s(self, seconds: float) -> None:
-        """Use virtual time. Every effect does this first, so a dead process has no effects."""
+        """Advance this process's virtual time, and run the watchdog callbacks that become due.
+
+        Raises ``ProcessKilled`` if the process has ended. Every simulated action sleeps first, so a
+        dead process has no side effects.
+        """
         end_s = self._now_s + seconds
         while self._watches and self._watches[0][0] <= end_s:
             due_s, report = self._watches.pop(0)
@@ -93,10 +97,11 @@ class ExecutionEnvironment:
         try:
             yield
         finally:
-            self._watches = [each for each in self._watches if each is not watch]
+            self._watches = [entry for entry in self._watches if entry is not watch]
 
     def host(self) -> Host:
-        """Return the host of a processor that runs here, with Lambda's timeout handling."""
+        """Return the ``Host`` that runs a processor in this environment, with Lambda's timeout
+        handling."""
         return Host(self.run, self.watch, MemoryNotes(), self.overlap, has_runtime=lambda: True)
 
     def wait_for_turn(self) -> None:
@@ -116,7 +121,7 @@ class ExecutionEnvironment:
             self.kill()
 
     def compute(self, seconds: float) -> None:
-        """Use CPU time, which threads cannot overlap."""
+        """Advance the time by ``seconds`` of CPU work, which threads cannot do in parallel."""
         self._cpu_s += seconds
         self.sleep_s(seconds)
 
@@ -125,15 +130,15 @@ class ExecutionEnvironment:
 
         Other processes see the effects of all steps at once.
         """
-        free_s, self._is_overlapping = [self._now_s] * threads, True
-        began_s, self._cpu_s = self._now_s, 0.0
+        thread_free_at_s, self._is_overlapping = [self._now_s] * threads, True
+        start_s, self._cpu_s = self._now_s, 0.0
         try:
             for step in steps:
-                self._now_s = max(free_s[0], began_s + self._cpu_s)
+                self._now_s = max(thread_free_at_s[0], start_s + self._cpu_s)
                 step()
-                heapq.heapreplace(free_s, self._now_s)
+                heapq.heapreplace(thread_free_at_s, self._now_s)
         finally:
-            self._now_s, self._is_overlapping = max(self._now_s, *free_s), False
+            self._now_s, self._is_overlapping = max(self._now_s, *thread_free_at_s), False
         self.sleep_s(0)
 
     def run(self, main: Coroutine[Any, Any, Any]) -> Any:

@@ -17,7 +17,7 @@ KEYS_PER_SHARD = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LargeIncident:
-    """Every shard receives one full batch of distinct keys per second."""
+    """A fault on a large stream, where each shard gets a full batch of distinct keys per second."""
 
     title: str
     fault_s: int
@@ -26,18 +26,20 @@ class LargeIncident:
     """One key in this many fails."""
     shards: int = 8
     unique_keys: bool = False
-    """Otherwise, the keys of a shard take turns."""
+    """Whether every record has a new key. Otherwise, each shard cycles through a fixed set of
+    keys."""
     new_environments: bool = False
     """Whether the fault and its fix are deployments, which replace every environment."""
 
     def keys(self, shard: int, second: int) -> list[str]:
-        """Return a shard's partition keys of one second. They are as long as a UUID."""
-        first = second * RECORDS_PER_SHARD_AND_S
-        first = first if self.unique_keys else first % KEYS_PER_SHARD
-        bad, good = (f"{role}-{shard}-".ljust(28, "0") for role in (BAD, GOOD))
+        """Return the partition keys that a shard receives in one second. Each is as long as a
+        UUID."""
+        first_number = second * RECORDS_PER_SHARD_AND_S
+        first_number = first_number if self.unique_keys else first_number % KEYS_PER_SHARD
+        bad_prefix, good_prefix = (f"{role}-{shard}-".ljust(28, "0") for role in (BAD, GOOD))
         return [
-            (good if (number + shard) % self.one_in else bad) + str(number).zfill(8)
-            for number in range(first, first + RECORDS_PER_SHARD_AND_S)
+            (good_prefix if (number + shard) % self.one_in else bad_prefix) + str(number).zfill(8)
+            for number in range(first_number, first_number + RECORDS_PER_SHARD_AND_S)
         ]
 
 

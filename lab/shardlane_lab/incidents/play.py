@@ -1,4 +1,4 @@
-"""Plays one incident against one consumer and measures the result."""
+"""Simulates one incident for one consumer and measures the result."""
 
 from __future__ import annotations
 
@@ -36,11 +36,13 @@ LARGE_CONSUMERS = {label: CONSUMERS[label] for label in ("shardlane", "Powertool
 MAX_RECOVERY_S = 7_200
 """A run ends this long after the fix, even if records are still waiting."""
 CAUGHT_UP_S = 3
-"""A consumer has recovered when no recoverable key is parked and no older record is waiting."""
+"""A consumer has recovered when no recoverable key is parked and no waiting record is older than
+this many seconds."""
 DELAYED_S = 3
-"""A healthy record is delayed if it waits for longer."""
+"""A healthy key's record counts as delayed if it waits for more than this many seconds."""
 MAX_LAG_S = 5
-"""A large stream has caught up once no shard is further behind, and stays so for ``_STEADY_S``."""
+"""A large stream has caught up once every shard's lag stays within this many seconds for
+``_STEADY_S``."""
 MAX_CATCH_UP_S = 300
 """The traffic of a large stream ends this long after the fix, even if it has not caught up."""
 _STEADY_S = 10
@@ -53,11 +55,11 @@ class IncidentResult:
     healthy_wait_s: float | None
     """The longest wait of a healthy key's record, or None if the incident has no healthy key."""
     first_parked_s: float | None
-    """From the start of the incident until the first key was parked."""
+    """The seconds from the start of the incident until the first key was parked."""
     first_success_s: float | None
-    """From the fix until the first affected record was handled."""
+    """The seconds from the fix until the first affected record was handled."""
     recovery_s: float | None
-    """From the fix until the consumer recovered, or None if it did not."""
+    """The seconds from the fix until the consumer recovered, or None if it did not."""
     unhandled: int
     """Recoverable records that were never handled, including discarded ones."""
     discarded: int
@@ -77,13 +79,16 @@ class IncidentResult:
 class LargeResult:
     records: int
     catch_up_s: float | None
-    """From the fix until the stream caught up, or None if that took over ``MAX_CATCH_UP_S``."""
+    """The seconds from the fix until the stream caught up, or None if that took longer than
+    ``MAX_CATCH_UP_S``."""
     delayed_share: float | None
-    """Of the healthy records that arrived during the fault, or None if there were none."""
+    """The share of healthy records that were delayed, among those that arrived during the fault. It
+    is None if there were none."""
     max_parked_keys: int
     max_retries_used: int
     lost: int
-    """Records that were not handled when the traffic had ended and the lot had drained."""
+    """The number of records that were still unhandled after the traffic had ended and the parking
+    lot had drained."""
     duplicates: int
     out_of_order: int
     table_requests: int
@@ -92,11 +97,12 @@ class LargeResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkResult:
-    """The state when the traffic ends. Waits leave out the keys of a dead tenant."""
+    """The result of a sink incident, measured when the traffic ends. The waiting times exclude keys
+    that always fail."""
 
     records: int
     longest_wait_s: float
-    """Includes the age of records that are still waiting."""
+    """The longest wait of a record, including records that are still waiting."""
     overdue: int
     """Records that are still waiting after ``OVERDUE_S``."""
     sent: int
@@ -111,8 +117,8 @@ def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1)
     fixed_s, rate = START_S + incident.fixed_s, incident.records_per_s
 
     def fault(record: SentRecord, environment: ExecutionEnvironment) -> None:
-        failing = (HOPELESS, BAD) if environment.monotonic_s() < fixed_s else HOPELESS
-        if record.key.startswith(failing):
+        failing_prefixes = (HOPELESS, BAD) if environment.monotonic_s() < fixed_s else HOPELESS
+        if record.key.startswith(failing_prefixes):
             incident.fail(environment)
 
     with Simulation(
@@ -124,13 +130,13 @@ def play(incident: Incident, consumer: Consumer = RECOMMENDED, *, seed: int = 1)
         backlog, recovery_s = _Backlog(simulation), None
         for second in range(round(incident.fixed_s) + MAX_RECOVERY_S):
             if second < incident.traffic_s and recovery_s is None:
-                simulation.put([incident.key_of(second * rate + n) for n in range(rate)])
+                simulation.put([incident.key_of(second * rate + index) for index in range(rate)])
             simulation.run(1)
             if recovery_s is None and simulation.now_s >= fixed_s and backlog.within(CAUGHT_UP_S):
                 recovery_s = simulation.now_s - fixed_s
             if recovery_s is not None and backlog.within(0):
                 break
-        return _result(simulation, fixed_s, recovery_s)
+        return _build_result(simulation, fixed_s, recovery_s)
 
 
 def play_sink(
@@ -147,14 +153,19 @@ def play_sink(
             simulation.put(keys)
             simulation.run(1)
         now_s, records = simulation.now_s, simulation.records
-    living = [each for each in records if not each.key.startswith(HOPELESS)]
+    recoverable_records = [record for record in records if not record.key.startswith(HOPELESS)]
     return SinkResult(
         records=len(records),
-        longest_wait_s=max((each.done_s or now_s) - each.arrival_s for each in living),
-        overdue=sum(not each.done_s and now_s - each.arrival_s > OVERDUE_S for each in living),
-        sent=sum(each.calls for each in records),
-        discarded=sum(each.discarded and not each.done_s for each in records),
-        duplicates=sum(max(0, each.effects - 1) for each in records),
+        longest_wait_s=max(
+            (record.done_s or now_s) - record.arrival_s for record in recoverable_records
+        ),
+        overdue=sum(
+            not record.done_s and now_s - record.arrival_s > OVERDUE_S
+            for record in recoverable_records
+        ),
+        sent=sum(record.calls for record in records),
+        discarded=sum(record.discarded and not record.done_s for record in records),
+        duplicates=sum(max(0, record.effects - 1) for record in records),
         out_of_order=simulation.inversions,
         max_parked_keys=simulation.max_parked_keys,
     )
@@ -175,20 +186,25 @@ def play_large(
         seed=seed,
         shards=incident.shards,
         interleaved=True,
-        first_redrive_s=(fixed_s - 5) % REDRIVE_INTERVAL_S,  # The fix just misses a redrive.
+        # Schedule a redrive just before the fix, so that parked keys wait for the next one.
+        first_redrive_s=(fixed_s - 5) % REDRIVE_INTERVAL_S,
     ) as simulation:
         catch_up_s = _send_until_caught_up(simulation, incident, fixed_s)
         _drain(simulation, fixed_s + MAX_RECOVERY_S)
         records = simulation.records
-        during = (each for each in records if _LARGE_START_S <= each.arrival_s < fixed_s)
+        fault_records = (
+            record for record in records if _LARGE_START_S <= record.arrival_s < fixed_s
+        )
         return LargeResult(
             records=len(records),
             catch_up_s=catch_up_s,
-            delayed_share=_delayed_share(_healthy_waits_s(during, simulation.now_s)),
+            delayed_share=_compute_delayed_share(
+                _list_healthy_waits_s(fault_records, simulation.now_s)
+            ),
             max_parked_keys=simulation.max_parked_keys,
             max_retries_used=simulation.max_retries_used,
-            lost=sum(each.done_s is None for each in records),
-            duplicates=sum(each.effects - 1 for each in records if each.effects > 1),
+            lost=sum(record.done_s is None for record in records),
+            duplicates=sum(record.effects - 1 for record in records if record.effects > 1),
             out_of_order=simulation.inversions,
             table_requests=simulation.table.requests,
             throttled_requests=simulation.table.throttled,
@@ -216,7 +232,8 @@ def _send_until_caught_up(
 
 
 def _drain(simulation: Simulation, until_s: float) -> None:
-    """Let the mapping and then the schedule finish, so that an unhandled record is a lost one."""
+    """Run until the mapping has read every record and scheduled redrives have emptied the parking
+    lot, or until ``until_s``. A record that is still unhandled then counts as lost."""
     while simulation.lag_s and simulation.now_s < until_s:
         simulation.run(1)
     simulation.stop_mapping()
@@ -224,16 +241,16 @@ def _drain(simulation: Simulation, until_s: float) -> None:
         simulation.run(REDRIVE_INTERVAL_S)
 
 
-def _healthy_waits_s(records: Iterable[SentRecord], now_s: float) -> list[float]:
+def _list_healthy_waits_s(records: Iterable[SentRecord], now_s: float) -> list[float]:
     return [
-        (each.done_s or now_s) - each.arrival_s
-        for each in records
-        if each.key.startswith(GOOD) and (each.done_s or not each.discarded)
+        (record.done_s or now_s) - record.arrival_s
+        for record in records
+        if record.key.startswith(GOOD) and (record.done_s or not record.discarded)
     ]
 
 
-def _delayed_share(waits_s: list[float]) -> float | None:
-    return sum(each > DELAYED_S for each in waits_s) / len(waits_s) if waits_s else None
+def _compute_delayed_share(waits_s: list[float]) -> float | None:
+    return sum(wait_s > DELAYED_S for wait_s in waits_s) / len(waits_s) if waits_s else None
 
 
 class _Backlog:
@@ -258,26 +275,33 @@ class _Backlog:
         return simulation.parked_keys <= len(self._hopeless)
 
 
-def _result(simulation: Simulation, fixed_s: float, recovery_s: float | None) -> IncidentResult:
-    records, parked_s = simulation.records, sorted(simulation.table.parked_at_s)
-    unhandled = [each for each in records if each.done_s is None]
-    waits_s = _healthy_waits_s(records, simulation.now_s)
-    successes_s = (each.done_s - fixed_s for each in records if each.done_s and BAD in each.key)
-    per_hour = (bisect_left(parked_s, at_s + 3_600) - n for n, at_s in enumerate(parked_s))
+def _build_result(
+    simulation: Simulation, fixed_s: float, recovery_s: float | None
+) -> IncidentResult:
+    records, park_times_s = simulation.records, sorted(simulation.table.parked_at_s)
+    unhandled_records = [record for record in records if record.done_s is None]
+    waits_s = _list_healthy_waits_s(records, simulation.now_s)
+    successes_s = (
+        record.done_s - fixed_s for record in records if record.done_s and BAD in record.key
+    )
+    hourly_counts = (
+        bisect_left(park_times_s, time_s + 3_600) - index
+        for index, time_s in enumerate(park_times_s)
+    )
     return IncidentResult(
         records=len(records),
         healthy_wait_s=max(waits_s, default=None),
-        first_parked_s=parked_s[0] - START_S if parked_s else None,
+        first_parked_s=park_times_s[0] - START_S if park_times_s else None,
         first_success_s=min(successes_s, default=None),
         recovery_s=recovery_s,
-        unhandled=sum(not each.key.startswith(HOPELESS) for each in unhandled),
-        discarded=sum(each.discarded for each in unhandled),
-        duplicates=sum(max(0, each.effects - 1) for each in records),
+        unhandled=sum(not record.key.startswith(HOPELESS) for record in unhandled_records),
+        discarded=sum(record.discarded for record in unhandled_records),
+        duplicates=sum(max(0, record.effects - 1) for record in records),
         out_of_order=simulation.inversions,
         max_parked_keys=simulation.max_parked_keys,
-        max_parked_per_hour=max(per_hour, default=0),
+        max_parked_per_hour=max(hourly_counts, default=0),
         table_requests=simulation.table.requests,
         throttled_requests=simulation.table.throttled,
-        delayed_share=_delayed_share(waits_s),
+        delayed_share=_compute_delayed_share(waits_s),
         max_retries_used=simulation.max_retries_used,
     )

@@ -46,13 +46,15 @@ BISECTING_MAPPING = replace(
     maximum_retry_attempts=BISECT_RETRIES,
     on_failure="sqs",
 )
-"""The usual advice against poison records."""
+"""A mapping that follows the usual advice for poison records: bisect the batch, limit the retries
+and use an on-failure destination."""
 KEYED_MAPPING = replace(BISECTING_MAPPING, maximum_retry_attempts=2_000)
 """The mapping that ``KeyedConsumer`` creates."""
 
 _SILENT = logging.Logger("incident", logging.CRITICAL)
 _GC_THRESHOLDS = (100_000, 50, 1_000)
-"""With Python's defaults, scanning the live records takes a quarter of a run."""
+"""The garbage collector's thresholds during a simulation. With Python's defaults, scanning the live
+records takes a quarter of a run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,9 +69,10 @@ class Consumer:
     work_s: float = 0.001
     """The handler's time per call."""
     workers: int = 1
-    """Several workers are tasks of an async handler."""
+    """The number of concurrent handler calls. With more than one, the handler is async."""
     bulk_size: int | None = None
-    """A bulk handler reports rejected records with ``PartialFailure``."""
+    """The maximum number of records per call of a bulk handler, or None to handle single records. A
+    bulk handler reports rejected records with ``PartialFailure``."""
     max_parked_keys: int | None = None
     timeout_s: float = TIMEOUT_S
 
@@ -80,7 +83,9 @@ _Function = Callable[[Any, Any], Any]
 
 
 class Simulation:
-    """Put records and let time pass inside a ``with`` block, then read ``records``.
+    """A simulated stream with a Lambda consumer.
+
+    Inside a ``with`` block, call ``put`` and ``run``, and then read the outcomes in ``records``.
 
     Args:
         environments: This many execution environments take turns. With one, Lambda reuses the
@@ -149,7 +154,7 @@ class Simulation:
 
     @property
     def max_retries_used(self) -> int:
-        """The most of the mapping's retries that one batch has used."""
+        """The largest number of retries that the mapping has used for one batch."""
         return self._mapping.max_retries_used
 
     @property
@@ -163,7 +168,8 @@ class Simulation:
         self._stream.put(keys, self.now_s, shard)
 
     def run(self, seconds: float) -> None:
-        """Let time pass. Raises any exception that unexpectedly escaped from the function."""
+        """Advance virtual time. Raises any exception that unexpectedly escaped from the
+        function."""
         self._wait(asyncio.sleep(seconds))
         if self._errors:
             raise self._errors[0]
@@ -173,7 +179,8 @@ class Simulation:
         self._idle = deque()
 
     def stop_mapping(self) -> None:
-        """Stop polling, so that days in which only the schedule matters pass quickly."""
+        """Stop polling, so that days with nothing but scheduled redrives can be simulated
+        quickly."""
         self._mapping.stop()
         self._loop.run_until_complete(self._polling)
 
@@ -196,11 +203,13 @@ class Simulation:
                 await self._invoke(redrive_event(source_arn=arn, time_ms=wall_ms()))
 
     async def _invoke(self, event: Any) -> InvokeResult:
-        idle = self._idle
-        if len(idle) < self._environments:
+        idle_pool = self._idle
+        if len(idle_pool) < self._environments:
             environment, function = self._cold_start()
         else:
-            environment, function = idle.popleft() if self._environments > 1 else idle.pop()
+            environment, function = (
+                idle_pool.popleft() if self._environments > 1 else idle_pool.pop()
+            )
         try:
             response = await environment.invoke(lambda: function(event, environment))
             return InvokeResult(payload=response)
@@ -210,13 +219,13 @@ class Simulation:
             return failure({"errorType": type(error).__name__})
         finally:
             if environment.is_alive:
-                idle.append((environment, function))
+                idle_pool.append((environment, function))
 
     def _cold_start(self) -> tuple[ExecutionEnvironment, _Function]:
         consumer = self._consumer
         environment = ExecutionEnvironment(consumer.timeout_s)
         processor: Any
-        handle = self._handler(environment)
+        handle = self._build_handler(environment)
 
         def function(event: Any, context: Any) -> Any:
             return process_partial_response(event, handle, processor, context)
@@ -242,22 +251,22 @@ class Simulation:
         processor.metrics = None
         return environment, processor.entrypoint(function) if consumer.entrypoint else function
 
-    def _handler(self, environment: ExecutionEnvironment) -> Callable[..., Any]:
+    def _build_handler(self, environment: ExecutionEnvironment) -> Callable[..., Any]:
         work_s = self._consumer.work_s
 
         def handle(record: Record) -> None:
-            sent = self._start(record)
+            sent_record = self._record_call(record)
             environment.sleep_s(work_s)
-            if delay_s := self._fault(sent, environment):
+            if delay_s := self._fault(sent_record, environment):
                 environment.sleep_s(delay_s)
-            self._succeed(sent, environment)
+            self._record_success(sent_record, environment)
 
         async def handle_async(record: Record) -> None:
-            sent = self._start(record)
+            sent_record = self._record_call(record)
             await asyncio.sleep(work_s)
-            if delay_s := self._fault(sent, environment):
+            if delay_s := self._fault(sent_record, environment):
                 await asyncio.sleep(delay_s)
-            self._succeed(sent, environment)
+            self._record_success(sent_record, environment)
 
         def handle_all(records: Sequence[Record]) -> None:
             environment.sleep_s(work_s)
@@ -268,37 +277,40 @@ class Simulation:
         return handle if self._consumer.workers == 1 else handle_async
 
     def _handle_in_bulk(self, records: Sequence[Record], environment: ExecutionEnvironment) -> None:
-        """The sink rejects the records that follow a rejected one of their key. A refused
-        connection fails the whole call, and the slowest record delays it."""
-        by_key, errors, delay_s = dict[str, Exception](), dict[int, Exception](), 0.0
+        """Simulate one bulk call to the sink, and raise ``PartialFailure`` for rejected records.
+
+        After the sink rejects a record, it also rejects the later records of that key. A refused
+        connection fails the whole call, and the call takes as long as its slowest record.
+        """
+        errors_by_key, errors, delay_s = dict[str, Exception](), dict[int, Exception](), 0.0
         for index, record in enumerate(records):
-            sent = self._sent(record)
-            if sent.key in by_key:
-                sent.calls += 1
-                errors[index] = by_key[sent.key]
+            sent_record = self._get_sent_record(record)
+            if sent_record.key in errors_by_key:
+                sent_record.calls += 1
+                errors[index] = errors_by_key[sent_record.key]
                 continue
             try:
-                delay_s = max(delay_s, self._fault(self._start(record), environment) or 0.0)
+                delay_s = max(delay_s, self._fault(self._record_call(record), environment) or 0.0)
             except Exception as error:
-                errors[index] = by_key[sent.key] = error
+                errors[index] = errors_by_key[sent_record.key] = error
             else:
-                self._succeed(sent, environment)
+                self._record_success(sent_record, environment)
         environment.sleep_s(delay_s)
         if isinstance(errors.get(0), ConnectionError):
             raise errors[0]
         if errors:
             raise PartialFailure(errors)
 
-    def _sent(self, record: Record) -> SentRecord:
+    def _get_sent_record(self, record: Record) -> SentRecord:
         return self.records[int(a2b_base64(record["kinesis"]["data"]))]
 
-    def _start(self, record: Record) -> SentRecord:
-        sent = self._sent(record)
-        sent.calls += 1
-        self.inversions += not sent.is_next()
-        return sent
+    def _record_call(self, record: Record) -> SentRecord:
+        sent_record = self._get_sent_record(record)
+        sent_record.calls += 1
+        self.inversions += not sent_record.is_next()
+        return sent_record
 
-    def _succeed(self, sent: SentRecord, environment: ExecutionEnvironment) -> None:
-        sent.effects += 1
-        if sent.done_s is None:
-            sent.done_s = environment.monotonic_s()
+    def _record_success(self, sent_record: SentRecord, environment: ExecutionEnvironment) -> None:
+        sent_record.effects += 1
+        if sent_record.done_s is None:
+            sent_record.done_s = environment.monotonic_s()

@@ -1,4 +1,4 @@
-"""Downstream services that are neither simply up nor down.
+"""Simulated downstream services that throttle, respond slowly or fail intermittently.
 
 A sink is called once for each record, with the virtual time. It raises the error that a client
 would raise, or returns the seconds that the request takes in addition to the handler's own time.
@@ -28,7 +28,8 @@ def healthy() -> SinkFactory:
 
 
 def token_bucket(per_s: float) -> SinkFactory:
-    """Accepts ``per_s`` records per second, and saves up the capacity of one second."""
+    """Returns a factory of sinks that accept ``per_s`` records per second, with a burst of up to
+    one second's capacity."""
 
     def create(random: Random) -> Sink:
         tokens, filled_s = per_s, 0.0
@@ -51,13 +52,13 @@ def fixed_windows(per_s: int) -> SinkFactory:
     """Accepts the first ``per_s`` records of each second."""
 
     def create(random: Random) -> Sink:
-        accepted, offset_s = Counter[int](), random.random()
+        accepted_counts, offset_s = Counter[int](), random.random()
 
         def call(now_s: float) -> float:
             second = int(now_s + offset_s)
-            if accepted[second] >= per_s:
+            if accepted_counts[second] >= per_s:
                 raise TooManyRequests
-            accepted[second] += 1
+            accepted_counts[second] += 1
             return 0.0
 
         return call
@@ -66,7 +67,7 @@ def fixed_windows(per_s: int) -> SinkFactory:
 
 
 def random_errors(share: float) -> SinkFactory:
-    """Rejects this share of all records."""
+    """Returns a factory of sinks that reject a random ``share`` of all records."""
 
     def create(random: Random) -> Sink:
         def call(now_s: float) -> float:
@@ -80,21 +81,21 @@ def random_errors(share: float) -> SinkFactory:
 
 
 def slow_responses(share: float, seconds: float) -> SinkFactory:
-    """Takes this long for a share of all records."""
+    """Returns a factory of sinks that take ``seconds`` for a random ``share`` of all records."""
     return lambda random: lambda now_s: seconds if random.random() < share else 0.0
 
 
 def flapping(down_s: float, period_s: float) -> SinkFactory:
     """Refuses connections for ``down_s`` in every ``period_s``."""
-    return lambda random: _periodic(down_s, period_s, random.uniform(0, period_s))
+    return lambda random: _build_periodic_sink(down_s, period_s, random.uniform(0, period_s))
 
 
 def down_every_minute(down_s: float) -> SinkFactory:
     """Refuses connections for ``down_s`` from the moment at which each scheduled redrive starts."""
-    return lambda random: _periodic(down_s, 60, 0)
+    return lambda random: _build_periodic_sink(down_s, 60, 0)
 
 
-def _periodic(down_s: float, period_s: float, offset_s: float) -> Sink:
+def _build_periodic_sink(down_s: float, period_s: float, offset_s: float) -> Sink:
     def call(now_s: float) -> float:
         if (now_s + offset_s) % period_s < down_s:
             raise ConnectionRefusedError("connection refused")

@@ -21,7 +21,8 @@ from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 
 RECORDS_PER_READ = 10_000
 _NUMBER_PREFIX = "49".ljust(44, "0")
-"""Twelve digits with the record's index complete a sequence number of the usual length."""
+"""The first 44 digits of every sequence number. The record's index supplies the other 12, which
+gives the usual length."""
 
 
 @dataclass(eq=False, slots=True)
@@ -49,9 +50,10 @@ class SentRecord:
 
 
 class SimulatedStream(InProcessKinesis):
-    """Serves a polling mapping that starts at ``TRIM_HORIZON``. A payload is its record's index.
+    """A stream for a polling mapping that starts at ``TRIM_HORIZON``.
 
-    With ``stagger``, each shard is polled at its own random moment of the second.
+    Each record's payload is its index. With ``stagger``, each shard is polled at its own random
+    offset within the second.
     """
 
     def __init__(self, shards: int, stagger: Random | None = None) -> None:
@@ -62,34 +64,39 @@ class SimulatedStream(InProcessKinesis):
         self._stagger = stagger
 
     def put(self, keys: Sequence[str], now_s: float, shard: int | None = None) -> None:
-        records, shards, newest = self.records, self._shards, self._newest
+        records, shards, newest_by_key = self.records, self._shards, self._newest
         for index, key in enumerate(keys, len(records)):
             record = SentRecord(index, key, now_s)
-            record.earlier, newest[key] = newest.get(key), record
+            record.earlier, newest_by_key[key] = newest_by_key.get(key), record
             records.append(record)
             shards[hash_key(key) * len(shards) >> 128 if shard is None else shard].append(record)
 
     def discard(self, batch: Mapping[str, Any]) -> None:
-        """Mark the records of an on-failure message's ``KinesisBatchInfo``."""
-        shard = self._shards[_shard_number(batch["shardId"])]
-        start, end = (_after(shard, batch[f"{each}SequenceNumber"]) for each in ("start", "end"))
+        """Mark the records in an on-failure message's ``KinesisBatchInfo`` as discarded."""
+        shard = self._shards[_parse_shard_number(batch["shardId"])]
+        start, end = (
+            _find_index_after(shard, batch[f"{bound}SequenceNumber"]) for bound in ("start", "end")
+        )
         for record in shard[start - 1 : end]:
             record.discarded = True
 
     def oldest_waiting_s(self, checkpoints: Mapping[str, Mapping[str, Any]]) -> float | None:
-        """Return the arrival time of the oldest record that its shard's checkpoint precedes."""
+        """Return the arrival time of the oldest record that is not checkpointed yet, or None."""
         starts = [0] * len(self._shards)
         for shard_id, position in checkpoints.items():
-            number = _shard_number(shard_id)
-            starts[number] = _after(self._shards[number], position["SequenceNumber"])
-        waiting = zip(self._shards, starts, strict=True)
-        return min((shard[at].arrival_s for shard, at in waiting if at < len(shard)), default=None)
+            number = _parse_shard_number(shard_id)
+            starts[number] = _find_index_after(self._shards[number], position["SequenceNumber"])
+        shard_starts = zip(self._shards, starts, strict=True)
+        return min(
+            (shard[index].arrival_s for shard, index in shard_starts if index < len(shard)),
+            default=None,
+        )
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
         if operation == "GetShardIterator":
             if self._stagger is not None:
                 await asyncio.sleep(self._stagger.random())
-            return {"ShardIterator": f"{_shard_number(request['ShardId'])}/0"}
+            return {"ShardIterator": f"{_parse_shard_number(request['ShardId'])}/0"}
         if operation == "GetRecords":
             return self._read(*map(int, request["ShardIterator"].split("/")))
         return await super().call(operation, request)
@@ -102,22 +109,22 @@ class SimulatedStream(InProcessKinesis):
         return {
             "Records": [
                 {
-                    "SequenceNumber": _NUMBER_PREFIX + str(each.index).zfill(12),
-                    "PartitionKey": each.key,
-                    "Data": b"%d" % each.index,
-                    "ApproximateArrivalTimestamp": epoch_s + each.arrival_s,
+                    "SequenceNumber": _NUMBER_PREFIX + str(record.index).zfill(12),
+                    "PartitionKey": record.key,
+                    "Data": b"%d" % record.index,
+                    "ApproximateArrivalTimestamp": epoch_s + record.arrival_s,
                 }
-                for each in shard[start:end]
+                for record in shard[start:end]
             ],
             "NextShardIterator": f"{number}/{end}",
             "MillisBehindLatest": round(behind_s * 1_000),
         }
 
 
-def _shard_number(shard_id: str) -> int:
+def _parse_shard_number(shard_id: str) -> int:
     return int(shard_id.removeprefix("shardId-"))
 
 
-def _after(shard: Sequence[SentRecord], sequence_number: str) -> int:
+def _find_index_after(shard: Sequence[SentRecord], sequence_number: str) -> int:
     index = int(sequence_number.removeprefix(_NUMBER_PREFIX))
     return bisect_right(shard, index, key=attrgetter("index"))

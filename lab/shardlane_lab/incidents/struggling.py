@@ -1,4 +1,5 @@
-"""Steady traffic into a sink that throttles or fails now and then, and how long records wait."""
+"""Incidents that send steady traffic to a sink that throttles or fails intermittently, to measure
+how long records wait."""
 
 from __future__ import annotations
 
@@ -22,12 +23,13 @@ class SinkIncident:
     sink: sinks.SinkFactory
     records_per_s: int
     keys: int | None
-    """None gives every record a key of its own."""
+    """The number of distinct keys. None gives every record a key of its own."""
     traffic_s: int = 1_200
     burst: int = 0
     """Additional records, which arrive within ``BURST_S``."""
     broken_s: int = 0
-    """For this long, the handler rejects a key that has half of the records, or the only key."""
+    """How many seconds the handler rejects one busy key. That key receives half of the records, or
+    all of them if ``keys`` is 1."""
     dead_one_in: int = 0
     """The sink always answers 503 for one key in this many."""
     shards: int = 1
@@ -37,22 +39,25 @@ class SinkIncident:
         """Yield the partition keys of each second."""
         random, numbers = Random(f"{seed}/keys"), count()
         for second in range(self.traffic_s):
-            extra = self.burst // BURST_S if 0 <= second - START_S < BURST_S else 0
-            yield [self._key(next(numbers), random) for _ in range(self.records_per_s + extra)]
+            burst_count = self.burst // BURST_S if 0 <= second - START_S < BURST_S else 0
+            yield [
+                self._choose_key(next(numbers), random)
+                for _ in range(self.records_per_s + burst_count)
+            ]
 
     def check(self, key: str, now_s: float) -> None:
-        """Raise the error of a key that is broken or dead."""
+        """Raise an error if the key is broken at ``now_s``, or if the sink always rejects it."""
         if key == BAD and 0 <= now_s - START_S < self.broken_s:
             raise ValueError("unknown schema version")
         if key.startswith(HOPELESS):
             raise sinks.Unavailable
 
-    def _key(self, number: int, random: Random) -> str:
+    def _choose_key(self, number: int, random: Random) -> str:
         if self.broken_s and (self.keys == 1 or random.random() < 0.5):
             return BAD
-        name = number if self.keys is None else random.randrange(self.keys)
-        is_dead = self.dead_one_in and name % self.dead_one_in == self.dead_one_in - 1
-        return f"{HOPELESS if is_dead else GOOD}-{name}"
+        key_number = number if self.keys is None else random.randrange(self.keys)
+        is_dead = self.dead_one_in and key_number % self.dead_one_in == self.dead_one_in - 1
+        return f"{HOPELESS if is_dead else GOOD}-{key_number}"
 
 
 _RATE_LIMIT = SinkIncident(

@@ -18,9 +18,9 @@ from shardlane_lab.incidents.environment import ExecutionEnvironment
 
 TABLE_CALL_S = 0.005
 REQUEST_CPU_S = 0.0021
-"""What boto3 needs for one request on a whole vCPU."""
+"""The CPU time that boto3 needs for one request on a whole vCPU."""
 ITEM_CPU_S = 0.00005
-"""The same for each item of a request that reads or writes several."""
+"""The additional CPU time for each item of a request that reads or writes several items."""
 TRANSACTION_FACTOR = 2
 
 _RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 126, 100
@@ -28,7 +28,8 @@ _RECORD_BYTES, _KEY_BYTES, _HINT_BYTES = 550, 126, 100
 _SCHEDULE_BYTES, _HOLD_BYTES = 37, 55
 _KEYS = "keys"
 _READS = frozenset(("keys", "key", "find_keys", "count_keys", "parked", "occupant", "hints"))
-_WITHOUT_REQUEST = ("fitted", "payload")  # Small payloads are part of the record's item.
+# These store methods make no request, because small payloads are part of the record's item.
+_WITHOUT_REQUEST = ("fitted", "payload")
 
 _Units = dict[str, int]
 """Capacity units by partition."""
@@ -59,7 +60,7 @@ class SimulatedTable:
         self.requests += 1
         if method in _READS:
             return self._read(now_s, method, args, kwargs)
-        units = _write_units(method, args)
+        units = _count_write_units(method, args)
         self._admit(self._writes.available(now_s, units))
         self._writes.charge(units)
         result = getattr(self.store, method)(*args, **kwargs)
@@ -74,21 +75,23 @@ class SimulatedTable:
     def _read(
         self, now_s: float, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        partition = _read_partition(method, args)
-        available = self._reads.available(now_s, [partition])
-        self._admit(available)
+        partition = _get_read_partition(method, args)
+        available_units = self._reads.available(now_s, [partition])
+        self._admit(available_units)
         if method == "find_keys":  # BatchGetItem returns the keys for which it has capacity.
-            args = (args[0], args[1][:available])
+            args = (args[0], args[1][:available_units])
         result = getattr(self.store, method)(*args, **kwargs)
-        if method == "count_keys":  # The first key stands for all that were counted.
-            units = _blocks(result * sum(map(_key_bytes, self.store.keys(args[0], 1))))
+        if method == "count_keys":  # Assume that every counted key is as large as the first.
+            units = _count_read_blocks(
+                result * sum(map(_estimate_key_bytes, self.store.keys(args[0], 1)))
+            )
         else:
-            units = _read_units(method, args, result)
+            units = _count_read_units(method, args, result)
         self._reads.charge({partition: units})
         return result
 
-    def _admit(self, available: int) -> None:
-        if available <= 0:
+    def _admit(self, available_units: int) -> None:
+        if available_units <= 0:
             self.throttled += 1
             raise StoreUnavailable("the simulated table throttled the request")
 
@@ -100,14 +103,14 @@ class _Client:
     def __getattr__(self, name: str) -> Any:
         member = getattr(self._table.store, name)
         if callable(member) and name not in _WITHOUT_REQUEST:
-            member = self._timed(name)
+            member = self._build_timed_request(name)
         setattr(self, name, member)
         return member
 
-    def _timed(self, method: str) -> Callable[..., Any]:
+    def _build_timed_request(self, method: str) -> Callable[..., Any]:
         def request(*args: Any, **kwargs: Any) -> Any:
             environment = self._environment
-            environment.compute(REQUEST_CPU_S + ITEM_CPU_S * _items_written(method, args))
+            environment.compute(REQUEST_CPU_S + ITEM_CPU_S * _count_written_items(method, args))
             environment.sleep_s(TABLE_CALL_S)
             if self._table.interleaved:
                 environment.wait_for_turn()
@@ -119,24 +122,25 @@ class _Client:
         return request
 
 
-def _items_written(method: str, args: tuple[Any, ...]) -> int:
+def _count_written_items(method: str, args: tuple[Any, ...]) -> int:
     if method == "park_behind":
         return len(args[2])
     return len(args) if method == "remove" else 0
 
 
-def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
-    """The texts of notes and the state of the sweep are not counted."""
+def _count_write_units(method: str, args: tuple[Any, ...]) -> _Units:
+    """Return the write units that a call to the store uses in each partition. The text of notes and
+    the redrive sweep's saved state are not counted."""
     factor, units = 1, {}
     match method:
         case "park_first":
             factor = TRANSACTION_FACTOR
-            units = {_KEYS: 1, "hints 0": 1, args[0].key_hash: _kilobytes(args[1:2])}
+            units = {_KEYS: 1, "hints 0": 1, args[0].key_hash: _count_kilobytes(args[1:2])}
         case "park_behind":
-            factor, units = TRANSACTION_FACTOR, {_KEYS: 1, args[1]: _kilobytes(args[2])}
+            factor, units = TRANSACTION_FACTOR, {_KEYS: 1, args[1]: _count_kilobytes(args[2])}
         case "remove" | "note_failure":
             factor = TRANSACTION_FACTOR if len(args) > 1 else 1
-            units = {args[0].key_hash: _kilobytes(args)}
+            units = {args[0].key_hash: _count_kilobytes(args)}
         case "acquire" | "extend" | "release" | "lift" | "reschedule":
             units = {_KEYS: 1}
         case "count_attempt" | "clear_attempts":
@@ -148,7 +152,7 @@ def _write_units(method: str, args: tuple[Any, ...]) -> _Units:
     return {partition: factor * count for partition, count in units.items()}
 
 
-def _read_partition(method: str, args: tuple[Any, ...]) -> str:
+def _get_read_partition(method: str, args: tuple[Any, ...]) -> str:
     match method:
         case "parked":
             return str(args[1])
@@ -159,37 +163,39 @@ def _read_partition(method: str, args: tuple[Any, ...]) -> str:
     return _KEYS
 
 
-def _read_units(method: str, args: tuple[Any, ...], result: Any) -> int:
+def _count_read_units(method: str, args: tuple[Any, ...], result: Any) -> int:
     size_bytes = 0
     match method:
         case "find_keys":
             return len(result)
         case "keys":
-            size_bytes = sum(map(_key_bytes, result))
+            size_bytes = sum(map(_estimate_key_bytes, result))
         case "parked":
-            size_bytes = sum(map(_record_bytes, result))
+            size_bytes = sum(map(_estimate_record_bytes, result))
         case "occupant":
-            size_bytes = _record_bytes(args[0])
+            size_bytes = _estimate_record_bytes(args[0])
         case "hints":
             size_bytes = len(result) * _HINT_BYTES
-    return _blocks(size_bytes)
+    return _count_read_blocks(size_bytes)
 
 
-def _blocks(size_bytes: int) -> int:
+def _count_read_blocks(size_bytes: int) -> int:
     return max(1, ceil(size_bytes / 4_096))
 
 
-def _kilobytes(records: Iterable[Parked]) -> int:
-    return sum(ceil(_record_bytes(record) / 1_024) for record in records)
+def _count_kilobytes(records: Iterable[Parked]) -> int:
+    return sum(ceil(_estimate_record_bytes(record) / 1_024) for record in records)
 
 
-def _record_bytes(record: Parked) -> int:
+def _estimate_record_bytes(record: Parked) -> int:
     texts = (record.key, record.reason, record.traceback, record.first_traceback)
     return _RECORD_BYTES + len(record.data or b"") + sum(map(len, texts))
 
 
-def _key_bytes(key: ParkedKey | Marker) -> int:
+def _estimate_key_bytes(key: ParkedKey | Marker) -> int:
     if isinstance(key, Marker):
         return _KEY_BYTES
-    optional = (_SCHEDULE_BYTES if key.tries.due_ms else 0) + (_HOLD_BYTES if key.holder else 0)
-    return _KEY_BYTES + len(key.key) + len(key.reason) + optional
+    optional_bytes = (_SCHEDULE_BYTES if key.tries.due_ms else 0) + (
+        _HOLD_BYTES if key.holder else 0
+    )
+    return _KEY_BYTES + len(key.key) + len(key.reason) + optional_bytes
