@@ -14,15 +14,16 @@ PARTS = range(1_000_000, 1_000_250)
 """The record numbers of the parts. They fill two and a half batches, and no other check expects
 them."""
 FAILING_PART = PARTS[140]
-"""It is inside the second batch, and at neither end of a half of that batch."""
+"""The part that fails once. It is in the second batch, and is neither the first nor the last record
+of either half of that batch."""
 
 _KEY_TABLE_TAG, _RECORD_TAG, _DATA_TAG = b"\x0a", b"\x1a", b"\x1a"
 _FIRST_KEY_INDEX = b"\x08\x00"
 
 
 def build_aggregate() -> bytes:
-    """Returns the aggregate. Its failing part fails under ``stop``, because parking the part would
-    cause no retry."""
+    """Returns the encoded KPL aggregate. One part fails once in the fan-out consumer with the
+    ``stop`` policy, because a consumer that parked the part would cause no retry."""
     message = _encode_field(_KEY_TABLE_TAG, AGGREGATE_KEY.encode())
     for seq in PARTS:
         faults = {STOP_FAN_OUT: "once"} if seq == FAILING_PART else {}

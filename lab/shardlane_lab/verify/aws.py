@@ -43,7 +43,8 @@ class Leftover(NamedTuple):
 
 
 class TemporaryStack:
-    """One stack with a new name. Nothing is changed or deleted except by that name."""
+    """A CloudFormation stack with a unique name. Only resources that carry this name are changed or
+    deleted."""
 
     def __init__(self, clients: Clients, qualifier: str) -> None:
         self.name, self.clients, self.qualifier = unique_name(), clients, qualifier
@@ -53,7 +54,8 @@ class TemporaryStack:
         self._bucket = f"cdk-{qualifier}-assets-{self.account}-{self.region}"
         self._transitions: set[Transition] = set()
         self.leftovers: list[Leftover] = []
-        """What may exist at this moment, even if ``destroy`` is interrupted."""
+        """The resources that may still exist. The list stays valid if ``destroy`` is
+        interrupted."""
 
     def require_bootstrap(self) -> None:
         try:
@@ -68,77 +70,91 @@ class TemporaryStack:
             ) from None
 
     def deploy(self, assembly: Path, profile: str | None) -> None:
-        words = ["deploy", self.name, "--exclusively", "--app", str(assembly)]
-        words += ["--require-approval=never", "--progress=events"]
-        words += [f"--profile={profile}"] if profile else []
+        arguments = ["deploy", self.name, "--exclusively", "--app", str(assembly)]
+        arguments += ["--require-approval=never", "--progress=events"]
+        arguments += [f"--profile={profile}"] if profile else []
         region = {"AWS_REGION": self.region, "AWS_DEFAULT_REGION": self.region}
-        self.leftovers = [self._stack(), self._assets()]
-        if exit_code := _run([*_cdk(assembly), *words], assembly, os.environ | region):
-            if reasons := self._failures():
+        self.leftovers = [self._build_stack_leftover(), self._build_assets_leftover()]
+        if exit_code := _run(
+            [*_build_cdk_command(assembly), *arguments], assembly, os.environ | region
+        ):
+            if reasons := self._list_failures():
                 raise DeploymentFailed("; ".join(reasons[:3]))
             raise LabError(f"`cdk deploy` ended with exit code {exit_code}; see its output above")
         self.outputs = outputs_of(existing_stacks(self.clients, self.name).values())
 
-    def _failures(self) -> list[str]:
+    def _list_failures(self) -> list[str]:
         """Returns why resources could not be created, starting with the first one."""
         if not existing_stacks(self.clients, self.name):
             return []
-        events = self._all("cloudformation", "describe_stack_events", StackName=self.name)
+        events = self._read_all_pages(
+            "cloudformation", "describe_stack_events", StackName=self.name
+        )
         return [
-            f"{each['LogicalResourceId']}: {each.get('ResourceStatusReason')}"
-            for each in reversed(events.get("StackEvents", []))
-            if each.get("ResourceStatus") == "CREATE_FAILED"
+            f"{event['LogicalResourceId']}: {event.get('ResourceStatusReason')}"
+            for event in reversed(events.get("StackEvents", []))
+            if event.get("ResourceStatus") == "CREATE_FAILED"
         ]
 
     def metrics(self) -> list[Metric]:
-        widgets = (x for body in self._dashboards().values() for x in parse_widgets(body))
-        alarms = self._all("cloudwatch", "describe_alarms", AlarmNamePrefix=f"{self.name}-")
-        return [line.metric for each in widgets for line in each.lines if line.metric] + [
-            parse_alarm(each["AlarmName"], each).metric
-            for each in alarms.get("MetricAlarms", [])
-            if "MetricName" in each
+        widgets = (
+            widget for body in self._read_dashboards().values() for widget in parse_widgets(body)
+        )
+        alarms = self._read_all_pages(
+            "cloudwatch", "describe_alarms", AlarmNamePrefix=f"{self.name}-"
+        )
+        return [line.metric for widget in widgets for line in widget.lines if line.metric] + [
+            parse_alarm(alarm["AlarmName"], alarm).metric
+            for alarm in alarms.get("MetricAlarms", [])
+            if "MetricName" in alarm
         ]
 
     def dashboard_messages(self) -> list[str]:
-        """CloudFormation discards these messages, so each dashboard is written again."""
-        put = self.clients("cloudwatch").put_dashboard
+        """Returns CloudWatch's validation messages for the dashboards. CloudFormation discards
+        these messages, so each dashboard is written again to get them."""
+        put_dashboard = self.clients("cloudwatch").put_dashboard
         return [
-            f"{each.get('DataPath')}: {each.get('Message')}"
-            for name, body in self._dashboards().items()
-            for each in put(DashboardName=name, DashboardBody=body).get(
+            f"{message.get('DataPath')}: {message.get('Message')}"
+            for name, body in self._read_dashboards().items()
+            for message in put_dashboard(DashboardName=name, DashboardBody=body).get(
                 "DashboardValidationMessages", []
             )
         ]
 
-    def _dashboards(self) -> dict[str, str]:
-        found = self._all("cloudwatch", "list_dashboards", DashboardNamePrefix=f"{self.name}-")
-        get = self.clients("cloudwatch").get_dashboard
-        names = (each["DashboardName"] for each in found.get("DashboardEntries", []))
-        return {name: get(DashboardName=name)["DashboardBody"] for name in names}
+    def _read_dashboards(self) -> dict[str, str]:
+        response = self._read_all_pages(
+            "cloudwatch", "list_dashboards", DashboardNamePrefix=f"{self.name}-"
+        )
+        get_dashboard = self.clients("cloudwatch").get_dashboard
+        names = (entry["DashboardName"] for entry in response.get("DashboardEntries", []))
+        return {name: get_dashboard(DashboardName=name)["DashboardBody"] for name in names}
 
     def transitions(self) -> list[Transition]:
-        """Reads the notifications that reached the queue."""
+        """Returns the alarms' state changes so far, read from the notification queue."""
         sqs, url = self.clients("sqs"), self.outputs["NotificationQueueUrl"]
         request = {"QueueUrl": url, "MaxNumberOfMessages": 10, "WaitTimeSeconds": 2}
         while messages := sqs.receive_message(**request).get("Messages"):
-            for each in messages:
-                body = json.loads(each["Body"])
+            for message in messages:
+                body = json.loads(message["Body"])
                 at_ms = datetime.fromisoformat(body["StateChangeTime"]).timestamp() * 1000
                 alarm = body["AlarmName"].removeprefix(f"{self.name}-")
                 self._transitions.add(Transition(at_ms, alarm, body["NewStateValue"]))
-                sqs.delete_message(QueueUrl=url, ReceiptHandle=each["ReceiptHandle"])
+                sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
         return sorted(self._transitions)
 
     def destroy(self) -> None:
         """Deletes the stack and its assets, and leaves what remains in ``leftovers``."""
         try:
-            stack = _attempt(self._delete_stack, self._stack)
+            stack_leftovers = _try_delete(self._delete_stack, self._build_stack_leftover)
         except KeyboardInterrupt:  # Stop waiting, but make sure that the deletion has begun.
             with suppress(BotoCoreError, ClientError):
                 self.clients("cloudformation").delete_stack(StackName=self.name)
             raise
-        self.leftovers = [*stack, self._assets()]
-        self.leftovers = [*stack, *_attempt(self._delete_assets, self._assets)]
+        self.leftovers = [*stack_leftovers, self._build_assets_leftover()]
+        self.leftovers = [
+            *stack_leftovers,
+            *_try_delete(self._delete_assets, self._build_assets_leftover),
+        ]
 
     def _delete_stack(self) -> Iterator[Leftover]:
         deadline_s, attempts = time.monotonic() + MAX_DELETE_WAIT_S, 0
@@ -149,7 +165,9 @@ class TemporaryStack:
                     break
                 attempts += stack["StackStatus"] == "DELETE_FAILED"
                 if attempts >= MAX_DELETE_ATTEMPTS or time.monotonic() >= deadline_s:
-                    yield self._stack(stack.get("StackStatusReason") or stack["StackStatus"])
+                    yield self._build_stack_leftover(
+                        stack.get("StackStatusReason") or stack["StackStatus"]
+                    )
                     return
                 if stack["StackStatus"] != "DELETE_IN_PROGRESS":
                     self.clients("cloudformation").delete_stack(StackName=self.name)
@@ -160,53 +178,58 @@ class TemporaryStack:
                     raise
             time.sleep(POLL_S)
         prefix = f"/aws/lambda/{self.name}-"
-        groups = self._all("logs", "describe_log_groups", logGroupNamePrefix=prefix)
-        for name in (each["logGroupName"] for each in groups.get("logGroups", [])):
+        groups = self._read_all_pages("logs", "describe_log_groups", logGroupNamePrefix=prefix)
+        for name in (group["logGroupName"] for group in groups.get("logGroups", [])):
             command = ["aws", "logs", "delete-log-group", "--log-group-name", name]
             yield Leftover(f"Log group {name}", "it outlived the stack", command)
 
     def _delete_assets(self) -> Iterator[Leftover]:
-        """The bootstrap bucket is versioned, so each version is deleted."""
-        found = self._all("s3", "list_object_versions", Bucket=self._bucket, Prefix=f"{self.name}/")
+        """Deletes the stack's assets, and yields a leftover if any remain. The bootstrap bucket is
+        versioned, so each version is deleted."""
+        response = self._read_all_pages(
+            "s3", "list_object_versions", Bucket=self._bucket, Prefix=f"{self.name}/"
+        )
         versions = [
-            {"Key": x["Key"], "VersionId": x["VersionId"]} for x in found.get("Versions", [])
+            {"Key": version["Key"], "VersionId": version["VersionId"]}
+            for version in response.get("Versions", [])
         ]
         if versions:
             delete = self.clients("s3").delete_objects
             if errors := delete(Bucket=self._bucket, Delete={"Objects": versions}).get("Errors"):
-                yield self._assets(str(errors[0].get("Code")))
+                yield self._build_assets_leftover(str(errors[0].get("Code")))
 
-    def _stack(self, reason: str = UNCONFIRMED) -> Leftover:
+    def _build_stack_leftover(self, reason: str = UNCONFIRMED) -> Leftover:
         command = ["aws", "cloudformation", "delete-stack", "--stack-name", self.name]
         return Leftover(f"Stack {self.name}", reason, command)
 
-    def _assets(self, reason: str = UNCONFIRMED) -> Leftover:
+    def _build_assets_leftover(self, reason: str = UNCONFIRMED) -> Leftover:
         url = f"s3://{self._bucket}/{self.name}/"
         return Leftover(f"Assets in {url}", reason, ["aws", "s3", "rm", url, "--recursive"])
 
-    def _all(self, service: str, operation: str, **request: str) -> Any:
+    def _read_all_pages(self, service: str, operation: str, **request: str) -> Any:
         pages = self.clients(service).get_paginator(operation).paginate(**request)
         return pages.build_full_result()
 
 
-def _cdk(assembly: Path) -> list[str]:
-    """npx prefers any installed CLI in the range, so the range starts at the assembly's minimum."""
+def _build_cdk_command(assembly: Path) -> list[str]:
+    """Returns the command that runs the CDK CLI. npx prefers any installed CLI in the requested
+    version range, so the range starts at the assembly's minimum version."""
     version = json.loads((assembly / "manifest.json").read_bytes()).get("minimumCliVersion")
     return [NPX, "--yes", f"aws-cdk@^{version}" if version else "aws-cdk@latest", "--no-notices"]
 
 
-def _attempt(
-    delete: Callable[[], Iterator[Leftover]], subject: Callable[[str], Leftover]
+def _try_delete(
+    delete: Callable[[], Iterator[Leftover]], build_leftover: Callable[[str], Leftover]
 ) -> list[Leftover]:
     try:
         return list(delete())
     except (BotoCoreError, ClientError) as error:
-        return [subject(describe_aws_error(error))]
+        return [build_leftover(describe_aws_error(error))]
 
 
 def _run(command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
-    """Ends the command's processes after Ctrl-C, so that none creates the stack after its
-    deletion."""
+    """Runs the command and returns its exit code. After Ctrl-C, it kills the command's processes,
+    so that none of them creates the stack after its deletion."""
     with subprocess.Popen(
         command, cwd=folder, env=environment, stdout=sys.stderr, start_new_session=True
     ) as process:

@@ -17,7 +17,7 @@ Event = dict[str, Any]
 class Sent(NamedTuple):
     key: str
     faults: dict[str, str]
-    """By consumer."""
+    """The fault that the record triggers in each consumer, by the consumer's label."""
 
 
 class Transition(NamedTuple):
@@ -48,7 +48,8 @@ class Delivery:
     """The record that a partial response reported."""
     error: str = ""
     entry_count: int = 0
-    """An aggregate that Lambda did not unpack is one entry, but several ``records``."""
+    """The number of entries in the Lambda event. An aggregate that Lambda did not unpack is one
+    entry, but several ``records``."""
     field_names: list[str] = field(default_factory=list)
     differing_fields: list[str] = field(default_factory=list)
     """The fields whose value is not the same in every entry."""
@@ -65,14 +66,15 @@ class Evidence:
     """The steps that ran to their end."""
     deploy_error: str = ""
     sent: list[Sent] = field(default_factory=list)
-    """A record's number is its index."""
+    """The records that were sent. A record's number is its index in this list."""
     sent_while_disabled: list[int] = field(default_factory=list)
-    """The records of the last step. They are not in ``sent``, so no other check expects them."""
+    """The numbers of the records that were sent while the mappings were disabled. They are not in
+    ``sent``, so only the resume check expects them."""
     deliveries_before_resume: dict[str, int] = field(default_factory=dict)
     lines: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The log of each consumer."""
     parked: dict[str, dict[str, str]] = field(default_factory=lambda: defaultdict(dict))
-    """For each consumer, the error class of every key that was seen in its lot."""
+    """For each consumer, the error class of every key that was seen in its parking lot."""
     still_parked: dict[str, int] = field(default_factory=dict)
     resent: dict[str, tuple[int, str]] = field(default_factory=dict)
     """The last exit code and the output of ``shardlane redrive --from-sqs``."""
@@ -82,19 +84,19 @@ class Evidence:
     transitions: list[Transition] = field(default_factory=list)
 
     def with_fault(self, label: str, fault: str) -> list[int]:
-        return [seq for seq, each in enumerate(self.sent) if each.faults.get(label) == fault]
+        return [seq for seq, record in enumerate(self.sent) if record.faults.get(label) == fault]
 
     def events(self, label: str) -> list[Event]:
-        found = (json.loads(x) for x in self.lines[label] if x.startswith('{"probe": '))
-        return sorted(found, key=lambda each: each["at_ns"])
+        events = (json.loads(line) for line in self.lines[label] if line.startswith('{"probe": '))
+        return sorted(events, key=lambda event: event["at_ns"])
 
     def handled(self, label: str) -> dict[int, str]:
         """Returns the records in the order of their first success, with the invocation's source."""
-        first: dict[int, str] = {}
-        for each in self.events(label):
-            if each["probe"] == "handled" and each["seq"] < len(self.sent):
-                first.setdefault(each["seq"], each["source"])
-        return first
+        source_by_seq: dict[int, str] = {}
+        for event in self.events(label):
+            if event["probe"] == "handled" and event["seq"] < len(self.sent):
+                source_by_seq.setdefault(event["seq"], event["source"])
+        return source_by_seq
 
     def handled_parts(self) -> list[int]:
         """Returns the aggregate's parts in the order of their first success. A resend does not
@@ -107,19 +109,19 @@ class Evidence:
         return [seq for seq in dict.fromkeys(successes) if seq in PARTS]
 
     def delivered_after_resume(self, label: str) -> set[int]:
-        later = self.deliveries(label)[self.deliveries_before_resume[label] :]
-        return {seq for each in later for seq in each.records}
+        deliveries = self.deliveries(label)[self.deliveries_before_resume[label] :]
+        return {seq for delivery in deliveries for seq in delivery.records}
 
     def deliveries(self, label: str, source: str = "mapping") -> list[Delivery]:
-        merged: dict[str, Event] = defaultdict(dict)
-        for each in self.events(label):
-            if each["source"] == source and each["probe"] != "handled":
-                merged[each["invocation"]].setdefault("started_ns", each["at_ns"])
-                last = {"last_event": each["probe"], "ended_ns": each["at_ns"]}
-                merged[each["invocation"]] |= each | last
-        names = {each.name for each in fields(Delivery)}
+        invocations: dict[str, Event] = defaultdict(dict)
+        for event in self.events(label):
+            if event["source"] == source and event["probe"] != "handled":
+                invocations[event["invocation"]].setdefault("started_ns", event["at_ns"])
+                end_fields = {"last_event": event["probe"], "ended_ns": event["at_ns"]}
+                invocations[event["invocation"]] |= event | end_fields
+        names = {member.name for member in fields(Delivery)}
         return [
-            Delivery(**{name: each[name] for name in names & each.keys()})
-            for each in merged.values()
-            if "request" in each  # Its first line may not have arrived yet.
+            Delivery(**{name: invocation[name] for name in names & invocation.keys()})
+            for invocation in invocations.values()
+            if "request" in invocation  # Skip an invocation until its first log line arrives.
         ]

@@ -1,4 +1,4 @@
-"""The consumers of a verification and its durations."""
+"""The consumers that a verification deploys, and the durations of its steps."""
 
 from __future__ import annotations
 
@@ -28,41 +28,46 @@ class Consumer:
     fan_out: bool = False
     dashboard: bool = False
     redrive_every_min: int = 1_440
-    """A redrive during a batch would add an execution environment and blur the results."""
+    """The minutes between scheduled redrives. The default is a day, because a redrive during a
+    batch would add an execution environment and distort the results."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
     timeout_s: int = 30
     stop_timeout_s: int = 30
-    """The timeout of the consumers with the ``stop`` policy, which determines what is slow."""
+    """The timeout of the consumers with the ``stop`` policy. A slow record takes a quarter of
+    it."""
     burst: int = 30
-    """Three slow records fit into an invocation, and the retry check needs five invocations."""
+    """The number of records in a burst. It must fill the five invocations that the retry check
+    needs, at three slow records per invocation."""
     outage_s: float = 180
     rate_per_s: float = 2
     idle_s: float = 720
-    """Longer than the ten minutes of a fan-out mapping's ``dead`` alarm."""
+    """How long the stream stays idle. It exceeds the ten minutes that a fan-out mapping's ``dead``
+    alarm needs to fire."""
     max_wait_s: float = 900
-    """The limit of each wait. The checks then report what is missing."""
+    """The longest time to wait for a condition. After that, the checks report what is missing."""
     poll_s: float = 10
     is_short: bool = False
-    """Omits the crash, the small function and the alarms, which take minutes."""
+    """Whether to omit the crash, the small function and the alarms, which take minutes."""
 
     @property
     def consumers(self) -> dict[str, Consumer]:
-        park = Consumer(timeout_s=self.timeout_s)
-        # The window keeps a burst in one batch, which then needs more deliveries than retries.
-        stop = Consumer(
+        park_consumer = Consumer(timeout_s=self.timeout_s)
+        # The batching window keeps a burst in one batch, so that the batch needs more deliveries
+        # than the retry limit allows.
+        stop_consumer = Consumer(
             timeout_s=self.stop_timeout_s, policy="stop", retries=STOP_RETRIES, batching_window_s=2
         )
         consumers = {
-            PARK: replace(park, memory_mb=128),
-            PARK_FAN_OUT: replace(park, fan_out=True, dashboard=True, redrive_every_min=1),
-            STOP: replace(stop, dashboard=True),
-            STOP_FAN_OUT: replace(stop, fan_out=True),
+            PARK: replace(park_consumer, memory_mb=128),
+            PARK_FAN_OUT: replace(park_consumer, fan_out=True, dashboard=True, redrive_every_min=1),
+            STOP: replace(stop_consumer, dashboard=True),
+            STOP_FAN_OUT: replace(stop_consumer, fan_out=True),
         }
-        small = Consumer(timeout_s=3, memory_mb=128, fan_out=True)
-        return consumers if self.is_short else consumers | {SMALL: small}
+        small_consumer = Consumer(timeout_s=3, memory_mb=128, fan_out=True)
+        return consumers if self.is_short else consumers | {SMALL: small_consumer}
 
 
 def unique_name() -> str:
@@ -72,7 +77,7 @@ def unique_name() -> str:
 def synthesize_stack(
     plan: Plan, outdir: Path, name: str, account: str, region: str, qualifier: str
 ) -> Path:
-    consumers = {label: asdict(each) for label, each in plan.consumers.items()}
+    consumers = {label: asdict(consumer) for label, consumer in plan.consumers.items()}
     settings = {"name": name, "account": account, "region": region, "qualifier": qualifier}
     context = {"verification": settings | {"consumers": consumers}}
     return synthesize(bundled_app() / "stacks" / "verification", outdir, context)

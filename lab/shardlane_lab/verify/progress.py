@@ -17,11 +17,12 @@ class Progress:
         self._step, self._later_min = "", 0
 
     def begin(self, number: int, steps: Sequence[tuple[int, str]]) -> None:
-        """``steps`` has the usual minutes and the description of every step, numbered from 1."""
+        """Announces step ``number``, counting from 1. ``steps`` lists each step's usual duration in
+        minutes and its description."""
         minutes, description = steps[number - 1]
         self._step = f"Step {number} of {len(steps)}"
         self._step_end_s = self._now_s() + 60 * minutes
-        self._later_min = sum(each for each, _ in steps[number:])
+        self._later_min = sum(step_minutes for step_minutes, _ in steps[number:])
         self._report(f"{description} …")
 
     def repeat(self) -> None:

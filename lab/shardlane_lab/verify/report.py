@@ -21,15 +21,16 @@ _IDENTIFYING = (
 
 
 def status_of(findings: Iterable[Finding]) -> str:
-    """An assumption passes only if every part of it was checked."""
-    found = {_STATUS[each.holds] for each in findings}
-    if FAILED in found:
+    """Returns the overall status of an assumption's findings. It passes only if every finding was
+    checked and holds."""
+    outcomes = {_STATUS[finding.holds] for finding in findings}
+    if FAILED in outcomes:
         return FAILED
-    return found.pop() if len(found) == 1 else PARTLY_CHECKED
+    return outcomes.pop() if len(outcomes) == 1 else PARTLY_CHECKED
 
 
 def statuses(evidence: Evidence) -> dict[str, str]:
-    return {each.id: status_of(each.findings(evidence)) for each in ASSUMPTIONS}
+    return {assumption.id: status_of(assumption.findings(evidence)) for assumption in ASSUMPTIONS}
 
 
 def report(heading: str, evidence: Evidence, problems: Sequence[str], account: str) -> str:
@@ -37,13 +38,18 @@ def report(heading: str, evidence: Evidence, problems: Sequence[str], account: s
     for assumption in ASSUMPTIONS:
         findings = assumption.findings(evidence)
         lines.append(f"{status_of(findings).upper():<15} {assumption.id}: {assumption.text}")
-        for each in findings:
-            text = redacted(f"{_STATUS[each.holds]}: {each.claim} ({each.observed})", account)
+        for finding in findings:
+            text = redacted(
+                f"{_STATUS[finding.holds]}: {finding.claim} ({finding.observed})", account
+            )
             lines.append(wrap_text(text, first="  - ", indent="    ", columns=100))
-    found = list(statuses(evidence).values())
-    counts = (f"{found.count(x)} {x}" for x in (PASSED, FAILED, PARTLY_CHECKED, NOT_CHECKED))
+    outcomes = list(statuses(evidence).values())
+    counts = (
+        f"{outcomes.count(status)} {status}"
+        for status in (PASSED, FAILED, PARTLY_CHECKED, NOT_CHECKED)
+    )
     lines += ["", ", ".join(counts)]
-    lines += [printable(redacted(each, account)) for each in problems]
+    lines += [printable(redacted(problem, account)) for problem in problems]
     return "\n".join(lines) + "\n"
 
 

@@ -185,7 +185,7 @@ def test_a_bug_deletes_the_stack_and_keeps_its_traceback(account):
 
 def test_a_failed_deployment_fails_the_first_assumption(account, monkeypatch, capsys):
     account.exit_code = 1
-    monkeypatch.setattr(TemporaryStack, "_failures", lambda _: [f"Mapping: {DENIED}"])
+    monkeypatch.setattr(TemporaryStack, "_list_failures", lambda _: [f"Mapping: {DENIED}"])
     assert account.verify("--yes") == 1
     assert "FAILED          deploy" in account.files()
     assert ACCOUNT not in account.files() + capsys.readouterr().out
