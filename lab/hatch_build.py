@@ -1,4 +1,4 @@
-"""Build hooks for what the lab takes from the rest of the repository."""
+"""Hatch hooks that take the lab's version and its CDK app from the rest of the repository."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ APP = ("app.py", "cdk.json", "shardlane_cdk.py", "stacks", "functions", "layers/
 
 
 class OneVersion(MetadataHookInterface):
-    """Both packages have one version, ``shardlane.__version__``.
+    """Sets the lab's version and its shardlane dependency to ``shardlane.__version__``.
 
     Hatch does not call this hook in a source distribution, whose PKG-INFO has both values.
     """

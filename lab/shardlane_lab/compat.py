@@ -33,7 +33,8 @@ class DeprecatedFlag(argparse.Action):
 
 
 def warn_usage(command: str, message: str) -> None:
-    """Attributes the warning to ``__main__``, the only module for which Python shows it."""
+    """Issues a deprecation warning for a command. The warning is attributed to ``__main__``, the
+    only module for which Python shows it by default."""
     warnings.warn_explicit(message, DeprecationWarning, command, 0, module="__main__")
 
 
@@ -56,7 +57,8 @@ def add_validate_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def add_schema_flag(parser: argparse.ArgumentParser) -> None:
-    """``--schema 1`` selects the first JSON layout for the fields whose type has changed since."""
+    """Adds the deprecated ``--schema`` flag. ``--schema 1`` selects the original JSON layout for
+    the fields whose type has changed."""
     advice = "read the default JSON layout instead (see docs/upgrading.md)"
     parser.add_argument("--schema", action=DeprecatedFlag, advice=advice, type=int, choices=(1,))
 

@@ -55,8 +55,8 @@ class UnknownFunction(LabError):
     """The template has no function with the requested name. The message lists its functions."""
 
     def __init__(self, name: str, known: Iterable[str]) -> None:
-        listed = ", ".join(sorted(known)) or "none"
-        super().__init__(f"no function named {name!r} in the template; choose from: {listed}")
+        choices = ", ".join(sorted(known)) or "none"
+        super().__init__(f"no function named {name!r} in the template; choose from: {choices}")
 
 
 class MappingError(LabError):

@@ -15,4 +15,4 @@ def escaped(text: str) -> str:
     """Returns one line of Markdown that renders as ``text``, also in a table cell."""
     text = html.escape(printable(text).strip(), quote=False)
     # Character references work in every Markdown dialect; backslash escapes do not.
-    return _MARKUP.sub(lambda found: f"&#{ord(found[0])};", text)
+    return _MARKUP.sub(lambda match: f"&#{ord(match[0])};", text)

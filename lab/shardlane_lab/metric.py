@@ -81,23 +81,23 @@ def per_minute(data: Iterable[Datum], start_ms: float) -> list[MinuteStatistic]:
         key = (datum.namespace, datum.name, datum.dimensions, minute)
         groups.setdefault(key, []).append(datum.value)
         units.setdefault(key, datum.unit)
-    return [_statistic(key, groups[key], units[key]) for key in sorted(groups)]
+    return [_compute_statistic(key, groups[key], units[key]) for key in sorted(groups)]
 
 
-def _statistic(
+def _compute_statistic(
     key: tuple[str, str, Dimensions, int], values: list[float], unit: str
 ) -> MinuteStatistic:
     values = sorted(values)
     low, high = values[0], values[-1]
-    kept = () if low == high else tuple(_evenly(values))
-    return MinuteStatistic(*key, sum(values), len(values), low, high, kept, unit)
+    sample = () if low == high else tuple(_sample_evenly(values))
+    return MinuteStatistic(*key, sum(values), len(values), low, high, sample, unit)
 
 
-def _evenly(values: list[float]) -> list[float]:
+def _sample_evenly(values: list[float]) -> list[float]:
     if len(values) <= KEPT_VALUES:
         return values
-    last = len(values) - 1
-    return [values[round(step * last / (KEPT_VALUES - 1))] for step in range(KEPT_VALUES)]
+    last_index = len(values) - 1
+    return [values[round(step * last_index / (KEPT_VALUES - 1))] for step in range(KEPT_VALUES)]
 
 
 def statistic_values(row: MinuteStatistic) -> dict[str, Any]:
@@ -132,9 +132,9 @@ def median_interval(ordered: Sequence[float]) -> tuple[float, float]:
     is the whole range, and the confidence is below 95%.
     """
     half_width = 1.96 * math.sqrt(len(ordered)) / 2
-    low = math.floor(len(ordered) / 2 - half_width)
-    high = math.ceil(len(ordered) / 2 + half_width) + 1
-    return ordered[max(low, 1) - 1], ordered[min(high, len(ordered)) - 1]
+    low_rank = math.floor(len(ordered) / 2 - half_width)
+    high_rank = math.ceil(len(ordered) / 2 + half_width) + 1
+    return ordered[max(low_rank, 1) - 1], ordered[min(high_rank, len(ordered)) - 1]
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,15 +161,15 @@ def distribution(values: Iterable[float]) -> Distribution | None:
 
     With fewer than 100 values, ``p99`` equals the maximum.
     """
-    ordered = sorted(values)
-    if not ordered:
+    sorted_values = sorted(values)
+    if not sorted_values:
         return None
     return Distribution(
-        count=len(ordered),
-        minimum=ordered[0],
-        p50=percentile(ordered, 50),
-        p50_interval=median_interval(ordered),
-        p90=percentile(ordered, 90),
-        p99=percentile(ordered, 99),
-        maximum=ordered[-1],
+        count=len(sorted_values),
+        minimum=sorted_values[0],
+        p50=percentile(sorted_values, 50),
+        p50_interval=median_interval(sorted_values),
+        p90=percentile(sorted_values, 90),
+        p99=percentile(sorted_values, 99),
+        maximum=sorted_values[-1],
     )

@@ -62,8 +62,8 @@ class MappingTrials:
         """
         from shardlane_lab.aws.trial import MappingTrial, split_options
 
-        chosen, settings = split_options(config, {"redrives": True, **options})
-        return self._closing.enter_context(MappingTrial(handler, chosen, settings))
+        mapping_config, settings = split_options(config, {"redrives": True, **options})
+        return self._closing.enter_context(MappingTrial(handler, mapping_config, settings))
 
 
 @pytest.fixture
@@ -72,8 +72,8 @@ def kinesis_mapping() -> Iterator[MappingTrials]:
 
     See ``MappingTrials`` for the options.
     """
-    with ExitStack() as closing:
-        yield MappingTrials(closing)
+    with ExitStack() as exit_stack:
+        yield MappingTrials(exit_stack)
 
 
 @pytest.fixture
@@ -81,5 +81,5 @@ def kinesis_worker() -> Iterator[Callable[..., WorkerTrial]]:
     """``kinesis_worker(handler, plan, **options)`` creates a ``WorkerTrial``."""
     from shardlane_lab.worker_trial import WorkerTrial
 
-    with ExitStack() as closing:
-        yield lambda *args, **options: closing.enter_context(WorkerTrial(*args, **options))
+    with ExitStack() as exit_stack:
+        yield lambda *args, **options: exit_stack.enter_context(WorkerTrial(*args, **options))

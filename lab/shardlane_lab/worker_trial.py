@@ -54,8 +54,8 @@ class WorkerTrial(TrialStream):
         shards: int = 1,
         **options: Any,
     ) -> None:
-        if unsupported := [name for name in _NOT_SIMULATED if options.get(name) is not None]:
-            raise SettingsError(f"a worker trial does not support {' or '.join(unsupported)}")
+        if bad_options := [name for name in _NOT_SIMULATED if options.get(name) is not None]:
+            raise SettingsError(f"a worker trial does not support {' or '.join(bad_options)}")
         if plan is not None and batches is not None:
             raise SettingsError("pass either a plan or batches=, and not both")
         super().__init__(Kinesis())
@@ -67,17 +67,17 @@ class WorkerTrial(TrialStream):
             wall_ms=lambda: EPOCH_MS + self.now_s * 1000, random=Random(0), has_threads=False
         )
         tuning = replace(options.get("tuning") or Tuning(), environment=environment)
-        with ExitStack() as closing:
-            closing.enter_context(without_tables())
-            closing.callback(self._runner.close)
-            simulated = {"kinesis": port, "leases": leases, "tuning": tuning}
-            settings: dict[str, Any] = {"start": Position.horizon(), **options, **simulated}
+        with ExitStack() as exit_stack:
+            exit_stack.enter_context(without_tables())
+            exit_stack.callback(self._runner.close)
+            overrides = {"kinesis": port, "leases": leases, "tuning": tuning}
+            settings: dict[str, Any] = {"start": Position.horizon(), **options, **overrides}
             self.subscription = Subscription(STREAM, **settings)
             self.do(create_stream(self.client, STREAM, shards=shards, retention_hours=24))
             stream = self.do(identify_stream(RetryingCaller(port, environment.random), STREAM))
             self._leases = self.do(leases.open(stream))
             self.start()
-            self._closing = closing.pop_all()
+            self._closing = exit_stack.pop_all()
 
     def __enter__(self) -> WorkerTrial:
         return self
@@ -114,33 +114,40 @@ class WorkerTrial(TrialStream):
         Raises ``TimeoutError`` otherwise, for example if a record keeps failing under ``stop``.
         """
         until_s = self.now_s + within_s
-        while behind := self._behind():
+        while shard_ids := self._list_unsettled_shards():
             if self._running is None or self.now_s >= until_s:
-                why = f"within {within_s:g} s" if self._running else "because the worker is stopped"
-                raise TimeoutError(f"not settled {why}: {', '.join(behind)}")
+                reason = (
+                    f"within {within_s:g} s" if self._running else "because the worker is stopped"
+                )
+                raise TimeoutError(f"not settled {reason}: {', '.join(shard_ids)}")
             self.run(_STEP_S)
 
     def parked_keys(self) -> list[str]:
         """The keys that have parked records, sorted."""
         lot = self.subscription.policies.lot
-        return [] if lot is None else sorted(each.key for each in lot.open().keys(lot.consumer))
+        return (
+            []
+            if lot is None
+            else sorted(parked_key.key for parked_key in lot.open().keys(lot.consumer))
+        )
 
     def _wait(self, seconds: float | None) -> None:
-        if (running := self._running) is not None:
-            self.do(asyncio.wait([running], timeout=seconds))
-            if running.done():
+        if (task := self._running) is not None:
+            self.do(asyncio.wait([task], timeout=seconds))
+            if task.done():
                 self._running = None
-                running.result()
+                task.result()
 
-    def _behind(self) -> list[str]:
-        """The shards whose checkpoint has not passed the last record put."""
+    def _list_unsettled_shards(self) -> list[str]:
+        """Returns the IDs of the shards that have unsettled records, or whose checkpoint is before
+        their last record. A checkpoint can be inside an aggregate that is not finished."""
         rows = self._leases.rows
         shards = self.subscription.stats().shards if self._running else ()
-        inside_aggregate = {each.shard_id for each in shards if each.unsettled}
+        unsettled_shard_ids = {shard.shard_id for shard in shards if shard.unsettled}
         return [
             shard_id
             for shard_id, number in self._last_put.items()
             if shard_id not in rows
-            or shard_id in inside_aggregate
+            or shard_id in unsettled_shard_ids
             or rows[shard_id].checkpoint.order < Checkpoint(number).order
         ]
