@@ -42,7 +42,11 @@ FUNCTIONS: Mapping[Kind, str] = {"lambda-standard": "Standard", "lambda-efo": "E
 """The prefix of each function's stack outputs."""
 OUTPUTS = (
     *("StreamName", "StreamArn", "LambdaEfoConsumerName", "Boto3EfoConsumerName"),
-    *(f"{name}{what}" for name in FUNCTIONS.values() for what in ("FunctionName", "LogGroupName")),
+    *(
+        f"{name}{field}"
+        for name in FUNCTIONS.values()
+        for field in ("FunctionName", "LogGroupName")
+    ),
     *(f"{name}MappingId" for name in FUNCTIONS.values()),
 )
 
@@ -61,16 +65,18 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
             "or choose another --stage"
         )
     outputs = outputs_of(stacks.values())
-    if missing := ", ".join(each for each in OUTPUTS if each not in outputs):
-        where = " and ".join(f"{name} ({each['StackStatus']})" for name, each in stacks.items())
-        raise LabError(f"outputs are missing from {where}: {missing}; deploy the app again")
+    if missing := ", ".join(key for key in OUTPUTS if key not in outputs):
+        stack_states = " and ".join(
+            f"{name} ({stack['StackStatus']})" for name, stack in stacks.items()
+        )
+        raise LabError(f"outputs are missing from {stack_states}: {missing}; deploy the app again")
     return outputs
 
 
 def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:
     """Returns the stream consumers of other runs, which may be active or may have been killed."""
-    answer = clients("kinesis").list_stream_consumers(StreamARN=outputs["StreamArn"])
-    names = [each["ConsumerName"] for each in answer["Consumers"]]
+    response = clients("kinesis").list_stream_consumers(StreamARN=outputs["StreamArn"])
+    names = [consumer["ConsumerName"] for consumer in response["Consumers"]]
     return [name for name in names if name.startswith(f"{outputs['StreamName']}-run-")]
 
 
@@ -92,15 +98,15 @@ def check_fits(
         )
     for consumer in experiment.consumers:
         if consumer.kind in FUNCTIONS:
-            problems += _misfits(experiment, consumer, clients("lambda"), outputs)
+            problems += _find_mismatches(experiment, consumer, clients("lambda"), outputs)
     if in_region and "LoadFunctionName" not in outputs:
         problems.append("--load region: this stage has no load function")
     if problems:
-        listed = "\n".join(f"  {each}" for each in problems)
-        raise LabError(f"{experiment.name} does not match the deployed stack:\n{listed}")
+        details = "\n".join(f"  {problem}" for problem in problems)
+        raise LabError(f"{experiment.name} does not match the deployed stack:\n{details}")
 
 
-def _misfits(
+def _find_mismatches(
     experiment: Experiment, consumer: Consumer, functions: Any, outputs: Mapping[str, str]
 ) -> Iterator[str]:
     kind, name = consumer.kind, FUNCTIONS[consumer.kind]
@@ -115,14 +121,14 @@ def _misfits(
         yield f"{kind}: workers is {consumer.workers}, but the deployed value is {workers}"
     for problem in find_log_level_problems(function):
         yield f"{kind}: {problem}"
-    known = RECOMMENDED.as_properties()
+    properties = RECOMMENDED.as_properties()
     config = mapping_config(
-        {"StartingPosition": "LATEST"} | {each: mapping[each] for each in known if each in mapping}
+        {"StartingPosition": "LATEST"} | {key: mapping[key] for key in properties if key in mapping}
     )
-    wanted = asdict(experiment.mapping.over(config))
-    for field, deployed in asdict(config).items():
-        if wanted[field] != deployed:
-            yield f"{kind}: {field} is {wanted[field]}, but the deployed value is {deployed}"
+    settings = asdict(experiment.mapping.over(config))
+    for field, value in asdict(config).items():
+        if settings[field] != value:
+            yield f"{kind}: {field} is {settings[field]}, but the deployed value is {value}"
 
 
 # --- the run ------------------------------------------------------------------------------------
@@ -144,7 +150,8 @@ class AwsRun(InProcesses):
     target = "aws"
     active_within_s = 120.0
     quiet_s = 180.0
-    """This is long because the functions' log lines reach CloudWatch Logs late."""
+    """How long to wait for another sample. It is long because the functions' log lines reach
+    CloudWatch Logs late."""
     look_every_s = 10.0
     """The interval between queries for logs and metrics."""
     metrics_s = 300.0
@@ -170,31 +177,33 @@ class AwsRun(InProcesses):
         self._statistics: list[MinuteStatistic] = []
         self._logs: dict[str, LogTail] = {}
         self._planned_ms = {record.seq: record.at_ms for record in experiment.plan().planned()}
-        self.named = [self._named(label, each.kind) for label, each in experiment.labels()]
+        self.named = [
+            self._assign_resources(label, consumer.kind) for label, consumer in experiment.labels()
+        ]
 
-    def _named(self, label: str, kind: Kind) -> ConsumerRecord:
+    def _assign_resources(self, label: str, kind: Kind) -> ConsumerRecord:
         """Assigns resources to a consumer. The first boto3 subscriber uses the deployed stream
         consumer. Other subscribers get one whose name is unique to this run."""
         outputs, name = self._outputs, FUNCTIONS.get(kind)
-        named = ConsumerRecord(label=label, kind=kind)
+        consumer = ConsumerRecord(label=label, kind=kind)
         if name is not None:
             return replace(
-                named,
+                consumer,
                 function=outputs[f"{name}FunctionName"],
                 mapping_uuid=outputs[f"{name}MappingId"],
                 efo_consumer=outputs["LambdaEfoConsumerName"] if kind == "lambda-efo" else None,
             )
         if kind not in FAN_OUT_KINDS:
-            return named
+            return consumer
         if label in ("boto3-efo", "boto3-efo-1"):
-            return replace(named, efo_consumer=outputs["Boto3EfoConsumerName"])
-        return replace(named, efo_consumer=f"{self.stream}-run-{self.collector.run}-{label}")
+            return replace(consumer, efo_consumer=outputs["Boto3EfoConsumerName"])
+        return replace(consumer, efo_consumer=f"{self.stream}-run-{self.collector.run}-{label}")
 
     async def prepare(self, stack: AsyncExitStack) -> None:
         """Registers the additional stream consumers one at a time, because an account can have
         only five in the CREATING state."""
-        for each in self.named:
-            name = each.efo_consumer
+        for consumer in self.named:
+            name = consumer.efo_consumer
             if name and name.startswith(f"{self.stream}-run-"):
                 self.progress.say(f"registering stream consumer {name} for this run")
                 # Schedule the cleanup first, because the call can succeed and lose its response.
@@ -207,7 +216,8 @@ class AwsRun(InProcesses):
         await finish_in_thread(kinesis.register_stream_consumer, **request)
         deadline_s = time.monotonic() + self.active_within_s
         while True:
-            await asyncio.sleep(self.tick_s)  # also keeps registrations under 5 calls per second
+            # This pause also keeps registrations under 5 calls per second.
+            await asyncio.sleep(self.tick_s)
             response = await asyncio.to_thread(kinesis.describe_stream_consumer, **request)
             status = response["ConsumerDescription"]["ConsumerStatus"]
             if status == "ACTIVE":
@@ -231,7 +241,7 @@ class AwsRun(InProcesses):
                 ) from error
 
     async def send(self, stack: AsyncExitStack) -> None:
-        self.beside(stack, self._tail())
+        self.beside(stack, self._tail_logs())
         if self._in_region:
             await self.until_done(self._send_in_region())
         else:
@@ -245,41 +255,43 @@ class AwsRun(InProcesses):
         self.collector.tell("started", start_ms=start_ms)
         for from_ms in range(0, math.ceil(plan.seconds * 1000), PART_MS):
             part = {"from_ms": from_ms, "until_ms": from_ms + PART_MS}
-            answer = await self._invoke({"load": asdict(plan), "start_ms": start_ms, **part})
-            for each in records:
-                if not from_ms <= each.at_ms < from_ms + PART_MS:
+            response = await self._invoke({"load": asdict(plan), "start_ms": start_ms, **part})
+            for record in records:
+                if not from_ms <= record.at_ms < from_ms + PART_MS:
                     continue
-                if each.seq is None:
-                    self.collector.tell("poisoned", key=each.key)
-                elif each.seq in answer["not_sent"]:
-                    self.collector.tell("not-sent", seq=each.seq, reason="PutRecord failed")
+                if record.seq is None:
+                    self.collector.tell("poisoned", key=record.key)
+                elif record.seq in response["not_sent"]:
+                    self.collector.tell("not-sent", seq=record.seq, reason="PutRecord failed")
                 else:
-                    self.collector.tell("sent", seq=each.seq, put_ms=answer["first_put_ms"])
-            self.collector.resends += answer["resends"]
+                    self.collector.tell("sent", seq=record.seq, put_ms=response["first_put_ms"])
+            self.collector.resends += response["resends"]
 
     async def _invoke(self, event: dict[str, Any]) -> Any:
         name = self._outputs["LoadFunctionName"]
         return await asyncio.to_thread(invoke_load, self._clients, name, event)
 
-    async def _tail(self) -> None:
+    async def _tail_logs(self) -> None:
         """Polls the functions' logs for samples once the load has started."""
         while True:
             await asyncio.sleep(self.look_every_s)
             start_ms = self.collector.started_ms
-            for each in self.named:
-                if each.function and start_ms:
-                    for values in await asyncio.to_thread(self._new_samples, each, start_ms):
-                        self.collector.sample({**values, "label": each.label})
+            for consumer in self.named:
+                if consumer.function and start_ms:
+                    for values in await asyncio.to_thread(
+                        self._read_new_samples, consumer, start_ms
+                    ):
+                        self.collector.sample({**values, "label": consumer.label})
 
-    def _new_samples(self, consumer: ConsumerRecord, start_ms: float) -> list[dict[str, Any]]:
+    def _read_new_samples(self, consumer: ConsumerRecord, start_ms: float) -> list[dict[str, Any]]:
         """Returns the new samples of this run. The query starts early, because ``start_ms`` can be
         on a clock that is ahead of the log's."""
         if consumer.label not in self._logs:
             group = self._outputs[f"{FUNCTIONS[consumer.kind]}LogGroupName"]
             since_ms = start_ms - MAX_CLOCK_SKEW_MS
             self._logs[consumer.label] = LogTail(self._clients, group, since_ms, f'"{MESSAGE}"')
-        new = self._logs[consumer.label].new_events()
-        samples = (values for each in new for values in samples_in_text(each["message"]))
+        events = self._logs[consumer.label].new_events()
+        samples = (values for event in events for values in samples_in_text(event["message"]))
         return [values for values in samples if self._is_from_this_run(values, start_ms)]
 
     def _is_from_this_run(self, sample: Mapping[str, Any], start_ms: float) -> bool:
@@ -298,34 +310,39 @@ class AwsRun(InProcesses):
         self.progress.say("reading metrics from CloudWatch")
         start_ms = start_on_aws_ms(self.collector.started_ms, self.collector.all_samples())
         while True:
-            found = await asyncio.to_thread(list, self._minutes(start_ms))
-            self._statistics = found
-            counted = sum(row.sum for row in found if row.name == "IncomingRecords")
-            if counted >= len(self.collector.sent) or time.monotonic() >= until_s:
+            statistics = await asyncio.to_thread(list, self._read_statistics(start_ms))
+            self._statistics = statistics
+            incoming_records = sum(row.sum for row in statistics if row.name == "IncomingRecords")
+            if incoming_records >= len(self.collector.sent) or time.monotonic() >= until_s:
                 return
             await asyncio.sleep(self.look_every_s)
 
-    def _minutes(self, start_ms: float) -> Iterator[MinuteStatistic]:
-        """CloudWatch aligns minutes with the clock, so minute 0 can start up to 59 s before the
-        run."""
+    def _read_statistics(self, start_ms: float) -> Iterator[MinuteStatistic]:
+        """Yields the per-minute statistics of the run's stream and consumers from CloudWatch.
+
+        CloudWatch aligns minutes with the clock, so minute 0 can start up to 59 s before the run.
+        """
         first_s = start_ms // 60_000 * 60
-        places = [("AWS/Kinesis", name, {"StreamName": self.stream}) for name in OF_STREAM]
-        for each in self.named:
-            if each.efo_consumer:
-                where = {"StreamName": self.stream, "ConsumerName": each.efo_consumer}
-                places += [("AWS/Kinesis", name, where) for name in OF_CONSUMER]
-            if each.function:
-                where = {"FunctionName": each.function}
-                places += [("AWS/Lambda", name, where) for name in OF_FUNCTION]
-            if each.mapping_uuid:
-                where = {"EventSourceMappingUUID": each.mapping_uuid}
-                places += [("AWS/Lambda", name, where) for name in OF_MAPPING]
-        for namespace, name, where in places:
-            for point in datapoints(self._clients, namespace, name, where, first_s):
+        metrics = [("AWS/Kinesis", name, {"StreamName": self.stream}) for name in OF_STREAM]
+        for consumer in self.named:
+            if consumer.efo_consumer:
+                dimension_values = {
+                    "StreamName": self.stream,
+                    "ConsumerName": consumer.efo_consumer,
+                }
+                metrics += [("AWS/Kinesis", name, dimension_values) for name in OF_CONSUMER]
+            if consumer.function:
+                dimension_values = {"FunctionName": consumer.function}
+                metrics += [("AWS/Lambda", name, dimension_values) for name in OF_FUNCTION]
+            if consumer.mapping_uuid:
+                dimension_values = {"EventSourceMappingUUID": consumer.mapping_uuid}
+                metrics += [("AWS/Lambda", name, dimension_values) for name in OF_MAPPING]
+        for namespace, name, dimension_values in metrics:
+            for point in datapoints(self._clients, namespace, name, dimension_values, first_s):
                 yield MinuteStatistic(
                     namespace=namespace,
                     name=name,
-                    dimensions=dimensions(**where),
+                    dimensions=dimensions(**dimension_values),
                     minute=int(point["Timestamp"].timestamp() - first_s) // 60,
                     sum=point["Sum"],
                     count=int(point["SampleCount"]),

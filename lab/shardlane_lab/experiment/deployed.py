@@ -14,7 +14,7 @@ from shardlane_cli.common.aws import Clients, get_error_code
 from shardlane_lab.errors import LabError
 
 PART_MS = 20_000
-"""The load that one invocation of the load function sends."""
+"""The duration of the part of the load that one invocation of the load function sends."""
 AHEAD_MS = 2_000
 """The first record is due this long after the first call, so that a cold start delays nothing."""
 OVERLAP_MS = 120_000
@@ -44,8 +44,8 @@ def existing_stacks(clients: Clients, *names: str) -> dict[str, Any]:
 
 
 def outputs_of(stacks: Iterable[Mapping[str, Any]]) -> dict[str, str]:
-    listed = (each for stack in stacks for each in stack.get("Outputs", ()))
-    return {each["OutputKey"]: each["OutputValue"] for each in listed}
+    outputs = (output for stack in stacks for output in stack.get("Outputs", ()))
+    return {output["OutputKey"]: output["OutputValue"] for output in outputs}
 
 
 def invoke_load(clients: Clients, function: str, event: Mapping[str, Any]) -> Any:
@@ -69,14 +69,22 @@ class LogTail:
         self._seen: set[str] = set()
 
     def new_events(self, *, from_start: bool = False) -> list[dict[str, Any]]:
-        """``from_start`` also finds an event that appeared more than ``OVERLAP_MS`` late."""
+        """Returns the events that no earlier call has returned.
+
+        ``from_start`` also finds an event that appeared more than ``OVERLAP_MS`` late.
+        """
         start_ms = max(self._start_ms, 0 if from_start else self._newest_ms - OVERLAP_MS)
         paginator = self._clients("logs").get_paginator("filter_log_events")
         pages = paginator.paginate(startTime=start_ms, **self._query)
-        new = [x for page in pages for x in page["events"] if x["eventId"] not in self._seen]
-        self._seen |= {each["eventId"] for each in new}
-        self._newest_ms = max([self._newest_ms, *(each["timestamp"] for each in new)])
-        return new
+        events = [
+            event
+            for page in pages
+            for event in page["events"]
+            if event["eventId"] not in self._seen
+        ]
+        self._seen |= {event["eventId"] for event in events}
+        self._newest_ms = max([self._newest_ms, *(event["timestamp"] for event in events)])
+        return events
 
 
 def datapoints(
@@ -92,4 +100,4 @@ def datapoints(
         Period=60,
         Statistics=["Sum", "SampleCount", "Minimum", "Maximum"],
     )
-    return sorted(response["Datapoints"], key=lambda each: each["Timestamp"])
+    return sorted(response["Datapoints"], key=lambda point: point["Timestamp"])

@@ -24,7 +24,7 @@ def tables() -> str:
     """Returns a Markdown table of fields for each TOML table of an experiment file."""
     schema = Experiment.model_json_schema()
     return "\n".join(
-        _tables(
+        _render_tables(
             schema | {"description": "These fields come before the first table."},
             schema["$defs"],
             "",
@@ -33,36 +33,47 @@ def tables() -> str:
     )
 
 
-def _tables(table: dict[str, Any], known: dict[str, Any], heading: str, path: str) -> Iterator[str]:
+def _render_tables(
+    table: dict[str, Any], definitions: dict[str, Any], heading: str, path: str
+) -> Iterator[str]:
     yield f"### {heading or 'Top level'}\n\n{table['description'].splitlines()[0]}\n"
     yield "| Field | Values | Default | Description |\n| --- | --- | --- | --- |"
-    below = []
+    subtables = []
     for name, field in table["properties"].items():
-        kind = next((each for each in field.get("anyOf", ()) if each != {"type": "null"}), field)
-        place = f"{path}{name}"
-        listed = "items" in kind
-        inner = known.get((kind["items"] if listed else kind).get("$ref", "").rpartition("/")[2])
+        schema = next(
+            (option for option in field.get("anyOf", ()) if option != {"type": "null"}), field
+        )
+        field_path = f"{path}{name}"
+        is_list = "items" in schema
+        definition = definitions.get(
+            (schema["items"] if is_list else schema).get("$ref", "").rpartition("/")[2]
+        )
         default = field.get("default")
         default = "–" if default in (None, []) else f"`{str(default).lower()}`"
-        if inner and "enum" not in inner:
-            below.append(
-                (inner, known, f"`[[{place}]]`" if listed else f"`[{place}]`", f"{place}.")
+        if definition and "enum" not in definition:
+            subtables.append(
+                (
+                    definition,
+                    definitions,
+                    f"`[[{field_path}]]`" if is_list else f"`[{field_path}]`",
+                    f"{field_path}.",
+                )
             )
-            allowed, default = below[-1][2], "–"
+            valid_values, default = subtables[-1][2], "–"
         else:
-            allowed = _allowed(kind | (inner or {}))
+            valid_values = _describe_valid_values(schema | (definition or {}))
         default = "required" if name in table.get("required", ()) else default
-        yield f"| `{name}` | {allowed} | {default} | {field['description']} |"
+        yield f"| `{name}` | {valid_values} | {default} | {field['description']} |"
     yield ""
-    for each in below:
-        yield from _tables(*each)
+    for subtable in subtables:
+        yield from _render_tables(*subtable)
 
 
-def _allowed(kind: dict[str, Any]) -> str:
-    if "enum" in kind:
-        return ", ".join(f"`{each}`" for each in kind["enum"])
-    bounds = [text.format(kind[name]) for name, text in _BOUNDS.items() if name in kind]
-    return " ".join([_KINDS.get(kind["type"], "string"), *bounds])
+def _describe_valid_values(schema: dict[str, Any]) -> str:
+    if "enum" in schema:
+        return ", ".join(f"`{value}`" for value in schema["enum"])
+    bounds = [text.format(schema[name]) for name, text in _BOUNDS.items() if name in schema]
+    return " ".join([_KINDS.get(schema["type"], "string"), *bounds])
 
 
 if __name__ == "__main__":

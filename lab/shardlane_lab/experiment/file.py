@@ -47,8 +47,8 @@ class _Table(BaseModel):
     def _check_names(cls, values: Any) -> Any:
         for name in values if isinstance(values, dict) else ():
             if name not in cls.model_fields:
-                allowed = ", ".join(cls.model_fields)
-                raise ValueError(f"unknown field {name!r}; valid fields are {allowed}")
+                valid_fields = ", ".join(cls.model_fields)
+                raise ValueError(f"unknown field {name!r}; valid fields are {valid_fields}")
         return values
 
 
@@ -310,14 +310,14 @@ class Experiment(_Table):
             "outages": self.outages,
             "reshards": self.reshards,
         }
-        for field, listed in events.items():
-            latest_s = max((each.at_s for each in listed), default=0)
+        for field, field_events in events.items():
+            latest_s = max((event.at_s for event in field_events), default=0)
             if latest_s >= self.seconds:
                 raise ValueError(
                     f"{field}: at_s must be less than seconds ({self.seconds:g}), got {latest_s:g}"
                 )
         shards = self.shards
-        for reshard in sorted(self.reshards, key=lambda each: each.at_s):
+        for reshard in sorted(self.reshards, key=lambda reshard: reshard.at_s):
             if not shards / 2 <= reshard.shards <= shards * 2:
                 raise ValueError(
                     f"reshards: shards must be from {-(-shards // 2)} to {shards * 2} (half to "
@@ -328,13 +328,13 @@ class Experiment(_Table):
 
     @model_validator(mode="after")
     def _check_failing_key(self) -> Experiment:
-        if (failing := self.failing_key) is None:
+        if (failing_key := self.failing_key) is None:
             return self
         if not any(consumer.kind in MAPPING_KINDS for consumer in self.consumers):
             raise ValueError(f"failing_key requires a {' or '.join(MAPPING_KINDS)} consumer")
         for name, value, limit_name, limit in (
-            ("key", failing.key, "load.keys", self.load.keys),
-            ("until_s", failing.until_s, "seconds", self.seconds),
+            ("key", failing_key.key, "load.keys", self.load.keys),
+            ("until_s", failing_key.until_s, "seconds", self.seconds),
         ):
             if value >= limit:
                 raise ValueError(
@@ -356,9 +356,9 @@ class Experiment(_Table):
         load = self.load
         return LoadPlan(
             seconds=self.seconds,
-            steps=tuple((each.at_s, each.rate_per_s) for each in load.steps),
-            bursts=tuple((each.at_s, each.records) for each in load.bursts),
-            poison=tuple((each.at_s, each.key) for each in load.poison),
+            steps=tuple((step.at_s, step.rate_per_s) for step in load.steps),
+            bursts=tuple((burst.at_s, burst.records) for burst in load.bursts),
+            poison=tuple((record.at_s, record.key) for record in load.poison),
             seed=self.service.seed,
             **load.model_dump(exclude={"steps", "bursts", "poison"}),
         )
@@ -367,10 +367,12 @@ class Experiment(_Table):
     def record_count(self) -> int:
         """The length of ``plan().planned()``, without building that list."""
         load = self.load
-        steps = sorted((each.at_s, each.rate_per_s) for each in load.steps)
+        steps = sorted((step.at_s, step.rate_per_s) for step in load.steps)
         periods = pairwise([(0.0, load.rate_per_s), *steps, (self.seconds, 0.0)])
-        steady = sum(round(rate * (until_s - from_s)) for (from_s, rate), (until_s, _) in periods)
-        return steady + sum(each.records for each in load.bursts) + len(load.poison)
+        steady_count = sum(
+            round(rate * (until_s - from_s)) for (from_s, rate), (until_s, _) in periods
+        )
+        return steady_count + sum(burst.records for burst in load.bursts) + len(load.poison)
 
     @property
     def mean_rate_per_s(self) -> float:
@@ -381,35 +383,40 @@ class Experiment(_Table):
 
     def fault_plans(self) -> list[tuple[float, FaultPlan]]:
         """Returns ``(start second, plan)`` pairs in order. Each plan replaces the previous one."""
-        windows = [*self.faults, *(each for outage in self.outages for each in outage.windows())]
-        ends = {each.until_s for each in windows if each.until_s is not None}
+        windows = [
+            *self.faults,
+            *(window for outage in self.outages for window in outage.windows()),
+        ]
+        ends = {window.until_s for window in windows if window.until_s is not None}
         return [
             (
                 at_s,
                 FaultPlan(
-                    tuple(each.rule() for each in windows if each.is_open(at_s)),
+                    tuple(window.rule() for window in windows if window.is_open(at_s)),
                     self.service.seed + number,
                 ),
             )
-            for number, at_s in enumerate(sorted({each.from_s for each in windows} | ends))
+            for number, at_s in enumerate(sorted({window.from_s for window in windows} | ends))
         ]
 
     def shortened(self, seconds: float) -> Experiment:
         """Scales the experiment's timeline to ``seconds``. Rates and handler durations do not
         change. Raises ``ExperimentError`` if a scaled time is out of range."""
-        values = _stretched(self.model_dump(exclude_unset=True), seconds / self.seconds)
-        return _checked(f"{self.name} with --seconds {seconds:g}", values | {"seconds": seconds})
+        values = _scale_times(self.model_dump(exclude_unset=True), seconds / self.seconds)
+        return _validate_experiment(
+            f"{self.name} with --seconds {seconds:g}", values | {"seconds": seconds}
+        )
 
 
-def _stretched(value: Any, share: float) -> Any:
+def _scale_times(value: Any, factor: float) -> Any:
     if isinstance(value, dict):
         return {
-            name: each * share
-            if name in ("at_s", "from_s", "until_s", "seconds") and each is not None
-            else _stretched(each, share)
-            for name, each in value.items()
+            name: child * factor
+            if name in ("at_s", "from_s", "until_s", "seconds") and child is not None
+            else _scale_times(child, factor)
+            for name, child in value.items()
         }
-    return [_stretched(each, share) for each in value] if isinstance(value, tuple) else value
+    return [_scale_times(child, factor) for child in value] if isinstance(value, tuple) else value
 
 
 # --- files --------------------------------------------------------------------------------------
@@ -423,18 +430,18 @@ def find(name_or_path: str) -> Path:
     path = Path(name_or_path)
     if path.is_file():
         return path
-    known = shipped()
+    built_ins = shipped()
     is_name = path.parent in (Path(), Path("experiments")) and path.suffix in ("", ".toml")
-    if is_name and path.stem in known:
-        return known[path.stem]
+    if is_name and path.stem in built_ins:
+        return built_ins[path.stem]
     raise ExperimentError(
-        f"{name_or_path!r} is neither a file nor a built-in experiment ({', '.join(known)})"
+        f"{name_or_path!r} is neither a file nor a built-in experiment ({', '.join(built_ins)})"
     )
 
 
 def load(path: Path) -> Experiment:
     """Reads an experiment file. Raises ``ExperimentError`` with all validation errors."""
-    return _checked(path, _read(path))
+    return _validate_experiment(path, _read(path))
 
 
 def load_runs(path: Path) -> dict[str, Experiment]:
@@ -444,24 +451,24 @@ def load_runs(path: Path) -> dict[str, Experiment]:
     the experiment's. Raises ``ExperimentError`` with all validation errors.
     """
     values = _read(path)
-    whole = _checked(path, values)
+    experiment = _validate_experiment(path, values)
     del values["variants"]
     runs = {}
-    for variant in whole.variants:
-        merged = _merged(values, variant.model_extra or {}) | {
-            "name": f"{whole.name}-{variant.name}",
-            "title": f"{whole.title}: {variant.title or variant.name}",
+    for variant in experiment.variants:
+        variant_values = _deep_merge(values, variant.model_extra or {}) | {
+            "name": f"{experiment.name}-{variant.name}",
+            "title": f"{experiment.title}: {variant.title or variant.name}",
         }
-        runs[variant.name] = _checked(path, merged, f"variants.{variant.name}.")
-    return runs or {"": whole}
+        runs[variant.name] = _validate_experiment(path, variant_values, f"variants.{variant.name}.")
+    return runs or {"": experiment}
 
 
-def _merged(values: dict[str, Any], changed: dict[str, Any]) -> dict[str, Any]:
+def _deep_merge(values: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
     result = dict(values)
-    for key, value in changed.items():
-        below = result.get(key)
-        if isinstance(value, dict) and isinstance(below, dict):
-            value = _merged(below, value)
+    for key, value in overrides.items():
+        base_value = result.get(key)
+        if isinstance(value, dict) and isinstance(base_value, dict):
+            value = _deep_merge(base_value, value)
         result[key] = value
     return result
 
@@ -470,9 +477,11 @@ def _read(path: Path) -> dict[str, Any]:
     return {"variants": []} | read_toml(path)
 
 
-def _checked(source: Path | str, values: dict[str, Any], prefix: str = "") -> Experiment:
+def _validate_experiment(
+    source: Path | str, values: dict[str, Any], prefix: str = ""
+) -> Experiment:
     try:
         return Experiment.model_validate(values)
     except ValidationError as error:
-        listed = "".join(f"\n  {each}" for each in problems(error, prefix))
-        raise ExperimentError(f"{source} is not a valid experiment:{listed}") from error
+        details = "".join(f"\n  {problem}" for problem in problems(error, prefix))
+        raise ExperimentError(f"{source} is not a valid experiment:{details}") from error

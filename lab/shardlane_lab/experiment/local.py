@@ -32,21 +32,21 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
     """
     streams = {mapping.stream for mapping in template.mappings}
     if len(streams) != 1:
-        listed = ", ".join(sorted(streams)) or "none"
+        stream_names = ", ".join(sorted(streams)) or "none"
         raise ExperimentError(
-            f"the app's event source mappings must read exactly one stream, got {listed}"
+            f"the app's event source mappings must read exactly one stream, got {stream_names}"
         )
     (stream,) = streams
-    functions = {each.name: each for each in template.functions}
-    registered = {each.name: each for each in template.consumers}
-    mappings, named = [], []
+    functions = {function.name: function for function in template.functions}
+    stream_consumers = {consumer.name: consumer for consumer in template.consumers}
+    mappings, consumers = [], []
     for label, consumer in experiment.labels():
         record = shipped_consumer(label, consumer.kind)
         if consumer.kind in MAPPING_KINDS:
-            deployed = _deployed(consumer.kind, template)
+            app_mapping = _find_mapping(consumer.kind, template)
             number = label.removeprefix(consumer.kind).removeprefix("-")
-            mapping = deployed if number in ("", "1") else _copy(deployed, number)
-            function = template.function(deployed.function)
+            mapping = app_mapping if number in ("", "1") else _copy(app_mapping, number)
+            function = template.function(app_mapping.function)
             variables = with_samples_logged(function.environment)
             if "workers" in consumer.model_fields_set:
                 variables["WORKERS"] = str(consumer.workers)
@@ -60,28 +60,28 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
                 mapping_uuid=mapping.uuid,
             )
         if record.efo_consumer:
-            wanted = ConsumerSpec(name=record.efo_consumer, stream=stream)
-            registered.setdefault(record.efo_consumer, wanted)
-        named.append(record)
-    wired = replace(
+            consumer_spec = ConsumerSpec(name=record.efo_consumer, stream=stream)
+            stream_consumers.setdefault(record.efo_consumer, consumer_spec)
+        consumers.append(record)
+    run_template = replace(
         template,
         streams=tuple(
-            replace(each, shard_count=experiment.shards) if each.name == stream else each
-            for each in template.streams
+            replace(spec, shard_count=experiment.shards) if spec.name == stream else spec
+            for spec in template.streams
         ),
-        consumers=tuple(registered.values()),
+        consumers=tuple(stream_consumers.values()),
         functions=tuple(functions.values()),
         mappings=tuple(mappings),
     )
-    return wired, named
+    return run_template, consumers
 
 
-def _deployed(kind: Kind, template: Template) -> MappingSpec:
-    wanted = "efo" if kind == "lambda-efo" else "standard"
+def _find_mapping(kind: Kind, template: Template) -> MappingSpec:
+    mapping_kind = "efo" if kind == "lambda-efo" else "standard"
     for mapping in template.mappings:
-        if mapping.kind == wanted:
+        if mapping.kind == mapping_kind:
             return mapping
-    source = "a registered stream consumer" if wanted == "efo" else "the stream"
+    source = "a registered stream consumer" if mapping_kind == "efo" else "the stream"
     raise ExperimentError(
         f"{kind} requires an event source mapping on {source}, but the app has none; "
         "to use the built-in app, run without --app in a folder that has no cdk.json"
@@ -116,24 +116,24 @@ class LocalRun(InProcesses):
         super().__init__(experiment, progress, journal)
         self._template, self.named = wire(experiment, template)
         self.stream = template.mappings[0].stream
-        self._labels = {each.function: each.label for each in self.named}
+        self._labels = {consumer.function: consumer.label for consumer in self.named}
 
     async def prepare(self, stack: AsyncExitStack) -> None:
         self.progress.say("starting the local Kinesis and Lambda")
         service = self.experiment.service
-        measured = service.delays == "measured"
+        has_delays = service.delays == "measured"
         options = StackOptions(
-            delays=Delays.measured() if measured else Delays.none(),
-            timing=PollTiming.measured() if measured else PollTiming.exact(),
+            delays=Delays.measured() if has_delays else Delays.none(),
+            timing=PollTiming.measured() if has_delays else PollTiming.exact(),
             seed=service.seed,
         )
         services = LocalStack(
-            self._template, options, on_log=self._take_log, observer=self.data.append
+            self._template, options, on_log=self._collect_samples, observer=self.data.append
         )
         self._services = await stack.enter_async_context(services)
         self.variables = local_environment(services.variables())
 
-    def _take_log(self, function: str, line: str) -> None:
+    def _collect_samples(self, function: str, line: str) -> None:
         for values in samples_in_text(line):
             self.collector.sample(values | {"label": self._labels[function]})
 
@@ -144,8 +144,10 @@ class LocalRun(InProcesses):
         await self.until_done(self.has_sent(producer))
 
     def environment(self) -> Mapping[str, Any]:
-        configs = {each.uuid: asdict(each.config) for each in self._template.mappings}
+        configs = {mapping.uuid: asdict(mapping.config) for mapping in self._template.mappings}
         mappings = {
-            each.label: configs[each.mapping_uuid] for each in self.named if each.mapping_uuid
+            consumer.label: configs[consumer.mapping_uuid]
+            for consumer in self.named
+            if consumer.mapping_uuid
         }
         return {**super().environment(), "mappings": mappings}

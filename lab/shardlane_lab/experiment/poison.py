@@ -104,7 +104,9 @@ class PoisonRun:
 
     def others_delay_ms(self, percent: float) -> float:
         """Returns a nearest-rank percentile of the delays of all keys except the poison key."""
-        delays_ms = (each for key, each in self.delays_ms.items() if key != self.poison_key)
+        delays_ms = (
+            key_delays for key, key_delays in self.delays_ms.items() if key != self.poison_key
+        )
         return percentile(sorted(chain.from_iterable(delays_ms)), percent)
 
     @property
@@ -122,20 +124,22 @@ SETTLES_WITHIN_S = 7_200
 def run_poison(policy: Policy, *, seed: int, setting: PoisonSetting | None = None) -> PoisonRun:
     """Run one policy in virtual time. A seed gives every policy the same records."""
     setting = setting or PoisonSetting()
-    steps = _keys_by_step(setting, seed)
-    first = sum(map(len, steps[: round(setting.poison_from_s / STEP_S)]))
-    poison_key = list(chain.from_iterable(steps))[first]
+    steps = _draw_keys_by_step(setting, seed)
+    poison_index = sum(map(len, steps[: round(setting.poison_from_s / STEP_S)]))
+    poison_key = list(chain.from_iterable(steps))[poison_index]
 
     def fault(record: SentRecord, environment: ExecutionEnvironment) -> None:
-        is_affected = record.index >= first and (setting.everything or record.key == poison_key)
+        is_affected = record.index >= poison_index and (
+            setting.everything or record.key == poison_key
+        )
         if policy != "none" and is_affected and environment.monotonic_s() < setting.fixed_s:
             raise ConnectionError if setting.everything else ValueError
 
-    with Simulation(_consumer(policy, setting), fault, seed=seed) as simulation:
+    with Simulation(_build_consumer(policy, setting), fault, seed=seed) as simulation:
         for keys in steps:
             simulation.put(keys)
             simulation.run(STEP_S)
-        while not all(each.effects or each.discarded for each in simulation.records):
+        while not all(record.effects or record.discarded for record in simulation.records):
             if simulation.now_s > setting.seconds + SETTLES_WITHIN_S:
                 raise TimeoutError(f"records were still waiting after {SETTLES_WITHIN_S} s")
             simulation.run(1)
@@ -146,23 +150,28 @@ def run_poison(policy: Policy, *, seed: int, setting: PoisonSetting | None = Non
         poison_key=poison_key,
         records=tuple(
             HandledRecord(
-                each.index, each.key, each.arrival_s, each.done_s, each.calls, each.effects
+                record.index,
+                record.key,
+                record.arrival_s,
+                record.done_s,
+                record.calls,
+                record.effects,
             )
-            for each in simulation.records
+            for record in simulation.records
         ),
         inversions=simulation.inversions,
         most_parked=simulation.max_parked_keys,
     )
 
 
-def _keys_by_step(setting: PoisonSetting, seed: int) -> list[list[str]]:
+def _draw_keys_by_step(setting: PoisonSetting, seed: int) -> list[list[str]]:
     random, per_step = Random(f"{seed}/keys"), STEP_S * setting.records_per_s
     steps = range(round(setting.seconds / STEP_S))
     counts = (round((step + 1) * per_step) - round(step * per_step) for step in steps)
     return [[f"key-{random.randrange(setting.keys):04d}" for _ in range(count)] for count in counts]
 
 
-def _consumer(policy: Policy, setting: PoisonSetting) -> Consumer:
+def _build_consumer(policy: Policy, setting: PoisonSetting) -> Consumer:
     def on_failure(lot: ParkingLot) -> FailurePolicy:
         return (
             FailurePolicy.stop() if policy == "stop" else FailurePolicy.park(lot, setting.attempts)

@@ -35,11 +35,11 @@ endpoints could reach a real account, and a proxy would intercept loopback reque
 def local_environment(variables: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment for a process that must use only the local services. ``variables``
     has their addresses, from ``LocalStack.variables``."""
-    kept = {
+    inherited_variables = {
         name: value for name, value in os.environ.items() if not name.upper().startswith(_DROPPED)
     }
     return {
-        **kept,
+        **inherited_variables,
         **variables,
         "AWS_CONFIG_FILE": os.devnull,
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
@@ -84,19 +84,19 @@ class Process:
             asyncio.create_task(self._read_events(self._process)),
             asyncio.create_task(self._read_errors(self._process)),
         ]
-        waiting = [asyncio.create_task(each.wait()) for each in (self.finished, self.ready)]
+        waiters = [asyncio.create_task(event.wait()) for event in (self.finished, self.ready)]
         try:
-            await asyncio.wait(waiting, timeout=ready_within_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiters, timeout=ready_within_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for each in waiting:
-                each.cancel()
+            for waiter in waiters:
+                waiter.cancel()
         if not self.ready.is_set():
             raise ProcessError(self.failure(f"was not ready within {ready_within_s:.0f} s"))
 
     def failure(self, what: str) -> str:
         status = self._process.returncode if self._process else None
-        said = "\n  ".join(self._last_lines) or "(none)"
-        return f"{self.name} {what} (exit status {status}); last output:\n  {said}"
+        output = "\n  ".join(self._last_lines) or "(none)"
+        return f"{self.name} {what} (exit status {status}); last output:\n  {output}"
 
     @property
     def died(self) -> bool:
@@ -156,7 +156,7 @@ def end_with_parent() -> None:
     threading.Thread(target=wait, name="end-with-parent", daemon=True).start()
 
 
-def _now_ms() -> float:
+def _get_now_ms() -> float:
     return time.time_ns() / 1e6
 
 
@@ -168,8 +168,8 @@ class Boto3Client:
         import boto3
         from botocore.config import Config
 
-        # The published measurement's setting. max_attempts counts retries, so a call has 4
-        # attempts.
+        # Use the retry settings of the published measurement. max_attempts counts retries, so a
+        # call has 4 attempts.
         retries = {"mode": "standard", "max_attempts": 3}
         config = Config(retries=retries, max_pool_connections=connections)
         self._client = boto3.client("kinesis", config=config)
@@ -179,24 +179,25 @@ class Boto3Client:
         from botocore import xform_name
 
         call = partial(getattr(self._client, xform_name(operation)), **request)
-        answer: Mapping[str, Any] = await self._on_thread(call)
-        return answer
+        response: Mapping[str, Any] = await self._run_on_thread(call)
+        return response
 
     async def subscribe(self, request: Mapping[str, Any]) -> AsyncGenerator[dict[str, Any]]:
-        return self._events((await self.call("SubscribeToShard", request))["EventStream"])
+        return self._iter_events((await self.call("SubscribeToShard", request))["EventStream"])
 
-    async def _events(self, stream: Any) -> AsyncGenerator[dict[str, Any]]:
+    async def _iter_events(self, stream: Any) -> AsyncGenerator[dict[str, Any]]:
         events = iter(stream)
-        while (event := await self._on_thread(partial(next, events, None))) is not None:
+        while (event := await self._run_on_thread(partial(next, events, None))) is not None:
             try:
                 yield event["SubscribeToShardEvent"]
-            # After a cancellation, the stream stays open because a thread is still reading it.
+            # Close the stream if the caller stops iterating. After a cancellation, it stays open
+            # because a thread is still reading it.
             except GeneratorExit:
                 stream.close()
                 raise
         stream.close()
 
-    async def _on_thread(self, call: Callable[[], Any]) -> Any:
+    async def _run_on_thread(self, call: Callable[[], Any]) -> Any:
         from botocore.eventstream import ParserError
         from botocore.exceptions import BotoCoreError, ClientError, EventStreamError
         from urllib3.exceptions import HTTPError
@@ -209,48 +210,50 @@ class Boto3Client:
             # botocore or urllib3 raises these when an event stream breaks.
             raise ConnectionError(repr(error)) from error
         except ClientError as error:
-            told = error.response["Error"]
-            raise ServiceError(told["Code"], told["Message"]) from error
+            details = error.response["Error"]
+            raise ServiceError(details["Code"], details["Message"]) from error
 
 
-async def _produce(given: Mapping[str, Any]) -> None:
+async def _produce(settings: Mapping[str, Any]) -> None:
     from shardlane.measurement.load import MOST_SENDERS, load_plan
     from shardlane_lab.experiment.readers import produce
 
-    client, plan = Boto3Client(MOST_SENDERS), load_plan(given["load"])
+    client, plan = Boto3Client(MOST_SENDERS), load_plan(settings["load"])
     emit("ready")
-    await produce(plan, client, given["stream"], emit, _now_ms)
+    await produce(plan, client, settings["stream"], emit, _get_now_ms)
     emit("finished")
 
 
-async def _read(given: Mapping[str, Any]) -> None:
+async def _read(settings: Mapping[str, Any]) -> None:
     """Runs a reader until it fails or the process is stopped."""
     from shardlane_lab.experiment.readers import LibraryConsumer
 
-    reader = await _reader(given)
-    running = [asyncio.create_task(reader.run())]
+    reader = await _create_reader(settings)
+    tasks = [asyncio.create_task(reader.run())]
     while not reader.is_reading:
-        await asyncio.wait(running, timeout=0.05)
-        if running[0].done():
-            running[0].result()
+        await asyncio.wait(tasks, timeout=0.05)
+        if tasks[0].done():
+            tasks[0].result()
     emit("ready")
     if isinstance(reader, LibraryConsumer):
-        running.append(asyncio.create_task(reader.tell_gauges()))
-    done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-    for each in done:
-        each.result()  # Raises the task's exception.
+        tasks.append(asyncio.create_task(reader.tell_gauges()))
+    done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in done:
+        task.result()  # Raises the task's exception.
 
 
-async def _reader(given: Mapping[str, Any]) -> Reader:
+async def _create_reader(settings: Mapping[str, Any]) -> Reader:
     from shardlane.consumer import Boto3Kinesis, Source
     from shardlane_lab.experiment import readers
 
-    receiver = readers.Receiver(given["label"], emit, _now_ms)
-    stream, interval_s = given["stream"], given["interval_ms"] / 1000
-    consumer: str | None = given["consumer"]
-    if given["kind"].startswith("shardlane-"):
+    receiver = readers.Receiver(settings["label"], emit, _get_now_ms)
+    stream, interval_s = settings["stream"], settings["interval_ms"] / 1000
+    consumer: str | None = settings["consumer"]
+    if settings["kind"].startswith("shardlane-"):
         source = Source.fan_out(consumer) if consumer else Source.polling(interval_s)
-        return readers.LibraryConsumer(receiver, Boto3Kinesis(), stream, source, given["workers"])
+        return readers.LibraryConsumer(
+            receiver, Boto3Kinesis(), stream, source, settings["workers"]
+        )
     client = Boto3Client(connections=100)
     if consumer is None:
         return readers.GetRecordsLoop(receiver, client, stream, interval_s)
@@ -259,10 +262,10 @@ async def _reader(given: Mapping[str, Any]) -> Reader:
 
 
 def main() -> None:
-    given = json.loads(sys.argv[1])
+    settings = json.loads(sys.argv[1])
     end_with_parent()
     try:
-        asyncio.run(_produce(given) if given["kind"] == "producer" else _read(given))
+        asyncio.run(_produce(settings) if settings["kind"] == "producer" else _read(settings))
     except Exception:
         traceback.print_exc()
         os._exit(1)  # Do not wait for threads that are reading a stream.

@@ -108,10 +108,14 @@ class Collector:
         """Returns all samples, grouped by label and sorted by when they were handled. Ties are in
         stream order, because the order in which they are reported is arbitrary."""
 
-        def handled(sample: Sample) -> tuple[float, str]:
+        def handling_order(sample: Sample) -> tuple[float, str]:
             return sample.done_ms or sample.recv_ms, sample.sequence_number or ""
 
-        return [each for samples in self.samples.values() for each in sorted(samples, key=handled)]
+        return [
+            sample
+            for samples in self.samples.values()
+            for sample in sorted(samples, key=handling_order)
+        ]
 
 
 REDRAW_PER_S = 4
@@ -159,7 +163,7 @@ class Progress:
         if self._console.is_terminal:
             if now_s - self._drawn_s >= 1 / REDRAW_PER_S:
                 self._drawn_s = now_s
-                self._live.update(self._view(collector, elapsed_s, seconds), refresh=True)
+                self._live.update(self._build_view(collector, elapsed_s, seconds), refresh=True)
         elif now_s - self._drawn_s >= LINE_EVERY_S:
             self._drawn_s = now_s
             self.say(
@@ -169,21 +173,23 @@ class Progress:
 
     def _estimate(self, elapsed_s: float, seconds: float) -> str:
         """Estimates the remaining real time, which differs from virtual time in a simulation."""
-        left_s = seconds - elapsed_s
-        if left_s <= 0:
+        remaining_s = seconds - elapsed_s
+        if remaining_s <= 0:
             return "waiting for the last records"
         if elapsed_s <= 0 or self._begun_s is None:
-            return f"{left_s:.0f} s left"
-        return f"{left_s * (time.monotonic() - self._begun_s) / elapsed_s:.0f} s left"
+            return f"{remaining_s:.0f} s left"
+        return f"{remaining_s * (time.monotonic() - self._begun_s) / elapsed_s:.0f} s left"
 
-    def _view(self, collector: Collector, elapsed_s: float, seconds: float) -> Group:
-        tail = self._estimate(elapsed_s, seconds)
-        head = Text.assemble((self._title, "bold"), f" · {len(collector.sent)} sent · {tail}")
+    def _build_view(self, collector: Collector, elapsed_s: float, seconds: float) -> Group:
+        estimate = self._estimate(elapsed_s, seconds)
+        heading = Text.assemble(
+            (self._title, "bold"), f" · {len(collector.sent)} sent · {estimate}"
+        )
         bar = ProgressBar(total=seconds, completed=min(elapsed_s, seconds), width=60)
-        return Group(head, bar, _table(collector))
+        return Group(heading, bar, _build_table(collector))
 
 
-def _table(collector: Collector) -> Table:
+def _build_table(collector: Collector) -> Table:
     table = Table(box=None, pad_edge=False)
     table.add_column("consumer")
     for heading in ("received", "pending", "p50 ms", "p99 ms", "throttled"):

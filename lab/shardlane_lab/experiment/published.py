@@ -20,10 +20,11 @@ FAN_OUT_NOTE = (
     "The local fan-out delay is drawn from the published figures, "
     "so it is not an independent result."
 )
-"""Accompanies every comparison of local or simulated fan-out latency with the published one."""
+"""The note that accompanies every comparison of local or simulated fan-out latency with the
+published one."""
 
 _SECONDS = 600.0
-"""Both published rounds sent 5 records per second for 10 minutes."""
+"""The duration of a published round. Both sent 5 records per second for 10 minutes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,11 +65,13 @@ def published_rounds() -> Mapping[str, PublishedRound]:
     text = files("shardlane_lab.data").joinpath("published-latency.json").read_text("utf-8")
     document = json.loads(text)
     fan_out = document["efo_observations"]
-    return {name: _round_from(name, values, fan_out) for name, values in document["rounds"].items()}
+    return {
+        name: _parse_round(name, values, fan_out) for name, values in document["rounds"].items()
+    }
 
 
 def published_round(name: str) -> PublishedRound:
-    """Raises ``ValueError`` with the valid names if the round does not exist."""
+    """Returns a round by name. Raises ``ValueError`` with the valid names if it does not exist."""
     rounds = published_rounds()
     if name not in rounds:
         raise ValueError(
@@ -77,19 +80,19 @@ def published_round(name: str) -> PublishedRound:
     return rounds[name]
 
 
-def _round_from(name: str, values: dict[str, Any], fan_out: dict[str, Any]) -> PublishedRound:
+def _parse_round(name: str, values: dict[str, Any], fan_out: dict[str, Any]) -> PublishedRound:
     batches: dict[str, dict[str, Any]] = values.get("batch_sizes", {})
-    kept = ("records", "missing", "duplicates", "send_to_arrival", "send_to_receive_p50")
+    copied_fields = ("records", "missing", "duplicates", "send_to_arrival", "send_to_receive_p50")
     return PublishedRound(
         name=name,
         pollers=values["get_records_pollers"],
         arrival_to_receive=values["arrival_to_receive"],
         records_in_batches_of={
-            label: {int(size): records for size, records in each["records_in_batches_of"].items()}
-            for label, each in batches.items()
+            label: {int(size): records for size, records in sizes["records_in_batches_of"].items()}
+            for label, sizes in batches.items()
         },
         largest_batch={
-            label: each["largest"] for label, each in batches.items() if "largest" in each
+            label: sizes["largest"] for label, sizes in batches.items() if "largest" in sizes
         },
         per_minute={
             metric: (low, high) for metric, (low, high) in values["cloudwatch_per_minute"].items()
@@ -98,7 +101,7 @@ def _round_from(name: str, values: dict[str, Any], fan_out: dict[str, Any]) -> P
         subscribe_successes=fan_out["SubscribeToShard.Success"],
         subscribe_refusals=fan_out["SubscribeToShard.RateExceeded"],
         behind_latest_max_ms=fan_out["SubscribeToShardEvent.MillisBehindLatest_max"],
-        **{name: values[name] for name in (*kept, "surfaced_throttles") if name in values},
+        **{name: values[name] for name in (*copied_fields, "surfaced_throttles") if name in values},
     )
 
 
@@ -142,7 +145,7 @@ def extrapolations(
         "more than one shard": shards > 1,
         "a region other than ap-northeast-1": region != "ap-northeast-1",
     }
-    return [clause for clause, holds in clauses.items() if holds]
+    return [clause for clause, applies in clauses.items() if applies]
 
 
 def outside_measured_range(experiment: Experiment) -> list[str]:
@@ -161,9 +164,11 @@ def outside_measured_range(experiment: Experiment) -> list[str]:
         "resharding": experiment.reshards,
         "the shardlane worker": any(kind.startswith("shardlane-") for kind in kinds),
     }
-    found = extrapolations(
+    differences = extrapolations(
         kinds,
-        paces_ms=(each.interval_ms for each in consumers if each.kind == "boto3-get-records"),
+        paces_ms=(
+            consumer.interval_ms for consumer in consumers if consumer.kind == "boto3-get-records"
+        ),
         rate_per_s=experiment.mean_rate_per_s,
         # An unpadded record has about 100 bytes, including its key.
         record_bytes=max(100, load.record_bytes),
@@ -172,4 +177,4 @@ def outside_measured_range(experiment: Experiment) -> list[str]:
         waits=has_functions and bool(mapping.window_s),
         shards=experiment.shards,
     )
-    return found + [clause for clause, holds in clauses.items() if holds]
+    return differences + [clause for clause, applies in clauses.items() if applies]

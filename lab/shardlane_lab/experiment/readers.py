@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 ACTIVE_WITHIN_S = 60.0
 FLOOR_S = 5.0
-"""SubscribeToShard rejects a call within 5 s of a successful one."""
+"""The minimum time between subscriptions to a shard. SubscribeToShard rejects a call within 5 s of
+a successful one."""
 REFUSED_S = 1.0
 """The pause after a rejected subscription."""
 PASSING = ("ResourceInUseException", "LimitExceededException", "InternalFailureException")
@@ -74,12 +75,12 @@ async def produce(
 async def shard_ids(client: Client, stream: str) -> list[str]:
     """Returns the IDs of all shards of the stream."""
     page = await client.call("ListShards", {"StreamName": stream})
-    found = list(page["Shards"])
+    shards = list(page["Shards"])
     while token := page.get("NextToken"):
         # NextToken cannot be combined with StreamName.
         page = await client.call("ListShards", {"NextToken": token})
-        found += page["Shards"]
-    return [shard["ShardId"] for shard in found]
+        shards += page["Shards"]
+    return [shard["ShardId"] for shard in shards]
 
 
 async def consumer_arn(client: Client, stream: str, name: str) -> str:
@@ -92,9 +93,9 @@ async def consumer_arn(client: Client, stream: str, name: str) -> str:
     request = {"StreamARN": stream_arn, "ConsumerName": name}
     async with asyncio.timeout(ACTIVE_WITHIN_S):
         while True:
-            answer = await client.call("DescribeStreamConsumer", request)
-            if answer["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
-                return str(answer["ConsumerDescription"]["ConsumerARN"])
+            response = await client.call("DescribeStreamConsumer", request)
+            if response["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
+                return str(response["ConsumerDescription"]["ConsumerARN"])
             await asyncio.sleep(0.5)
 
 
@@ -126,31 +127,35 @@ class Receiver:
         """Handles records sequentially, as a plain loop does. A record counts as received when its
         turn comes. Records that cannot be parsed are skipped."""
         recv_ms = self.now_ms()
-        for each in answered:
-            record = _record_of(each, shard_id)
+        for entry in answered:
+            record = _parse_record(entry, shard_id)
             try:
                 recv_ms = await self.handle(record, len(answered), recv_ms)
             except BadRecord as error:
                 self.unreadable(record, error)
 
     def unreadable(self, record: Record, error: BadRecord) -> None:
-        at = record.sequence_number
-        self.tell("unreadable", label=self.label, sequence_number=at, reason=str(error))
+        sequence_number = record.sequence_number
+        self.tell(
+            "unreadable", label=self.label, sequence_number=sequence_number, reason=str(error)
+        )
 
     def interrupted(self, error: Exception) -> None:
         self.tell("interrupted", label=self.label, reason=repr(error))
 
 
-def _record_of(answered: Mapping[str, Any], shard_id: str) -> Record:
+def _parse_record(entry: Mapping[str, Any], shard_id: str) -> Record:
     # The model returns seconds, and boto3 returns a datetime.
-    at = answered["ApproximateArrivalTimestamp"]
+    arrival = entry["ApproximateArrivalTimestamp"]
     return Record(
         stream="",  # Samples do not need the stream's name.
         shard_id=shard_id,
-        sequence_number=answered["SequenceNumber"],
-        partition_key=answered.get("PartitionKey"),
-        data=answered["Data"],
-        arrival_ms=round((at if isinstance(at, float | int) else at.timestamp()) * 1000),
+        sequence_number=entry["SequenceNumber"],
+        partition_key=entry.get("PartitionKey"),
+        data=entry["Data"],
+        arrival_ms=round(
+            (arrival if isinstance(arrival, float | int) else arrival.timestamp()) * 1000
+        ),
     )
 
 
@@ -172,7 +177,7 @@ class GetRecordsLoop:
     async def open(self) -> None:
         """Gets a LATEST iterator for each shard."""
         for shard_id in await shard_ids(self._client, self._stream):
-            self._iterators[shard_id] = await self._iterator(shard_id, "LATEST")
+            self._iterators[shard_id] = await self._get_iterator(shard_id, "LATEST")
         self.is_reading = True
 
     async def run(self) -> None:
@@ -183,8 +188,12 @@ class GetRecordsLoop:
                 await self._poll(shard_id)
             await asyncio.sleep(self._interval_s)
 
-    async def _iterator(self, shard_id: str, kind: str) -> str:
-        request = {"StreamName": self._stream, "ShardId": shard_id, "ShardIteratorType": kind}
+    async def _get_iterator(self, shard_id: str, iterator_type: str) -> str:
+        request = {
+            "StreamName": self._stream,
+            "ShardId": shard_id,
+            "ShardIteratorType": iterator_type,
+        }
         if shard_id in self._last:
             request["ShardIteratorType"] = "AFTER_SEQUENCE_NUMBER"
             request["StartingSequenceNumber"] = self._last[shard_id]
@@ -195,20 +204,20 @@ class GetRecordsLoop:
         if iterator is None:
             return
         try:
-            answer = await self._client.call("GetRecords", {"ShardIterator": iterator})
+            response = await self._client.call("GetRecords", {"ShardIterator": iterator})
         except ServiceError as error:
-            await self._refused(shard_id, error)
+            await self._handle_poll_error(shard_id, error)
             return
-        self._iterators[shard_id] = answer.get("NextShardIterator")
-        if answer["Records"]:
-            self._last[shard_id] = answer["Records"][-1]["SequenceNumber"]
-        await self._receiver.handle_in_turn(answer["Records"], shard_id)
-        for child in answer.get("ChildShards", ()):
+        self._iterators[shard_id] = response.get("NextShardIterator")
+        if response["Records"]:
+            self._last[shard_id] = response["Records"][-1]["SequenceNumber"]
+        await self._receiver.handle_in_turn(response["Records"], shard_id)
+        for child in response.get("ChildShards", ()):
             child_id = child["ShardId"]
             if child_id not in self._iterators:  # Both parents of a merge list the child.
-                self._iterators[child_id] = await self._iterator(child_id, "TRIM_HORIZON")
+                self._iterators[child_id] = await self._get_iterator(child_id, "TRIM_HORIZON")
 
-    async def _refused(self, shard_id: str, error: ServiceError) -> None:
+    async def _handle_poll_error(self, shard_id: str, error: ServiceError) -> None:
         """Replaces an expired iterator. After a transient error, the next poll reuses the old
         one."""
         match error.code:
@@ -217,7 +226,7 @@ class GetRecordsLoop:
             case "InternalFailureException":
                 self._receiver.interrupted(error)
             case "ExpiredIteratorException":
-                self._iterators[shard_id] = await self._iterator(shard_id, "LATEST")
+                self._iterators[shard_id] = await self._get_iterator(shard_id, "LATEST")
             case _:
                 raise error
 
@@ -260,7 +269,7 @@ class SubscribeLoop:
         clock = asyncio.get_running_loop().time
         children: list[str] | None = None
         while children is None:
-            began_s = clock()
+            start_s = clock()
             try:
                 children = await self._read(shard_id, position)
             except ConnectionError as error:
@@ -271,7 +280,7 @@ class SubscribeLoop:
                 self._receiver.interrupted(error)
                 await asyncio.sleep(REFUSED_S)
                 continue
-            await asyncio.sleep(max(0.0, FLOOR_S - (clock() - began_s)))
+            await asyncio.sleep(max(0.0, FLOOR_S - (clock() - start_s)))
         for child in children:
             self._start(group, child, "TRIM_HORIZON")
 
@@ -288,7 +297,7 @@ class SubscribeLoop:
                 await self._receiver.handle_in_turn(event["Records"], shard_id)
                 continuation = event.get("ContinuationSequenceNumber")
                 if event.get("ChildShards") or continuation is None:
-                    return [each["ShardId"] for each in event.get("ChildShards") or ()]
+                    return [child["ShardId"] for child in event.get("ChildShards") or ()]
                 position["Type"] = "AFTER_SEQUENCE_NUMBER"
                 position["SequenceNumber"] = continuation
         return None

@@ -80,9 +80,9 @@ def sample_from(values: Any) -> Sample:
     field is missing."""
     if not isinstance(values, dict):
         raise ValueError(f"a sample must be a JSON object, got {values!r}")
-    known = {name: value for name, value in values.items() if name in _FIELDS}
+    known_fields = {name: value for name, value in values.items() if name in _FIELDS}
     try:
-        return Sample(**known)
+        return Sample(**known_fields)
     except TypeError as error:
         raise ValueError(f"invalid sample: {error}; got the fields {sorted(values)}") from error
 
@@ -133,8 +133,11 @@ Kind = Literal[
     "shardlane-efo",
     "shardlane-polling",
 ]
-"""The ``boto3-…`` kinds are plain loops like those of the published measurement. The
-``shardlane-…`` kinds are the library's worker."""
+"""The ways in which a consumer can read the stream.
+
+The ``boto3-…`` kinds are plain loops like those of the published measurement. The ``shardlane-…``
+kinds are the library's worker.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,15 +199,18 @@ def write_run(folder: Path, run: Run) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     (folder / RECORD).write_text(json.dumps(asdict(run.record), indent=2) + "\n", encoding="utf-8")
     _write_lines(folder / SAMPLES, map(sample_line, run.samples))
-    _write_lines(folder / METRICS, (_line(statistic_values(row)) for row in run.statistics))
+    _write_lines(folder / METRICS, (_format_line(statistic_values(row)) for row in run.statistics))
     if run.gauges:
-        _write_lines(folder / GAUGES, (_line(asdict(gauge)) for gauge in run.gauges))
+        _write_lines(folder / GAUGES, (_format_line(asdict(gauge)) for gauge in run.gauges))
     else:
-        (folder / GAUGES).unlink(missing_ok=True)  # left by an earlier run in the same folder
+        # Remove the gauges that an earlier run may have left in the same folder.
+        (folder / GAUGES).unlink(missing_ok=True)
 
 
 def read_run(folder: Path) -> Run:
-    """Raises ``FileNotFoundError`` if ``folder`` has no run and ``InputError`` for an invalid file.
+    """Reads the run that is saved in ``folder``.
+
+    Raises ``FileNotFoundError`` if ``folder`` has no run and ``InputError`` for an invalid file.
 
     A run that was killed may lack files or end in a partial line; neither is an error.
     """
@@ -212,7 +218,7 @@ def read_run(folder: Path) -> Run:
     if not path.is_file():
         raise FileNotFoundError(f"{folder} is not a run folder: {path.name} is missing")
     return Run(
-        _checked(RunRecord, read_json(path), path),
+        _validate(RunRecord, read_json(path), path),
         _read_lines(folder / SAMPLES, Sample),
         _read_lines(folder / METRICS, MinuteStatistic),
         _read_lines(folder / GAUGES, Gauge),
@@ -221,10 +227,12 @@ def read_run(folder: Path) -> Run:
 
 def sample_line(sample: Sample) -> str:
     """Returns the sample as a JSON line without its empty fields."""
-    return _line({name: each for name, each in asdict(sample).items() if each not in (None, "")})
+    return _format_line(
+        {name: value for name, value in asdict(sample).items() if value not in (None, "")}
+    )
 
 
-def _line(values: dict[str, Any]) -> str:
+def _format_line(values: dict[str, Any]) -> str:
     return json.dumps(values, separators=(",", ":")) + "\n"
 
 
@@ -235,7 +243,7 @@ def _write_lines(path: Path, lines: Iterable[str]) -> None:
 
 def _read_lines(path: Path, kind: type[T]) -> list[T]:
     lines = read_json_lines(path, allow_partial_end=True) if path.is_file() else ()
-    return [_checked(kind, values, path, number) for number, values in lines]
+    return [_validate(kind, values, path, number) for number, values in lines]
 
 
 _MAX_EPOCH_MS = 10**14
@@ -250,7 +258,7 @@ _RANGES = {
 """The valid range of each field that reports divide by, convert to a date or size an axis by."""
 
 
-def _checked(kind: type[T], values: Any, path: Path, line: int | None = None) -> T:
+def _validate(kind: type[T], values: Any, path: Path, line: int | None = None) -> T:
     # Imported here so that --help and the processes of a run do not load pydantic.
     from shardlane_lab.experiment.schema import validated
 
@@ -271,18 +279,18 @@ _NUMBERS = re.compile(r"(\d+)")
 def run_folders(given: Iterable[Path]) -> list[Path]:
     """Expands each folder that is not a run to the runs directly below it, in natural sort order. A
     folder without any run is returned unchanged."""
-    found = []
+    folders = []
     for folder in given:
-        below = [] if (folder / RECORD).is_file() else _below(folder)
-        found += below or [folder]
-    return found
+        subfolders = [] if (folder / RECORD).is_file() else _find_runs_in(folder)
+        folders += subfolders or [folder]
+    return folders
 
 
-def _below(folder: Path) -> list[Path]:
-    return sorted((each.parent for each in folder.glob(f"*/{RECORD}")), key=_by_number)
+def _find_runs_in(folder: Path) -> list[Path]:
+    return sorted((path.parent for path in folder.glob(f"*/{RECORD}")), key=_make_natural_sort_key)
 
 
-def _by_number(folder: Path) -> list[tuple[int, str]]:
+def _make_natural_sort_key(folder: Path) -> list[tuple[int, str]]:
     return [
         (int(part), "") if part.isdigit() else (-1, part) for part in _NUMBERS.split(folder.name)
     ]
@@ -305,7 +313,7 @@ class Journal:
             ) from self._problem
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _catch_write_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -313,7 +321,7 @@ class Journal:
 
     def take(self, sample: Sample) -> None:
         if self._file is not None:
-            with self._writing():
+            with self._catch_write_errors():
                 self._file.write(sample_line(sample))
 
     def keep(self, play: Callable[[], object], result: Callable[[], Run]) -> Run:
@@ -323,7 +331,7 @@ class Journal:
         killed, the samples so far remain. Raises ``LabError`` if the folder cannot be written at
         the start.
         """
-        with self._writing():
+        with self._catch_write_errors():
             write_run(self.folder, result())
             self._file = (self.folder / SAMPLES).open("w", encoding="utf-8", buffering=1)
         self.check()
@@ -331,7 +339,7 @@ class Journal:
         try:
             play()
         finally:
-            with self._writing():
+            with self._catch_write_errors():
                 file.close()
             self._file = None
             run = self.save(result())
@@ -339,6 +347,6 @@ class Journal:
 
     def save(self, run: Run) -> Run:
         """Writes and returns ``run``. ``check`` reports a failure to write it."""
-        with self._writing():
+        with self._catch_write_errors():
             write_run(self.folder, run)
         return run

@@ -83,18 +83,18 @@ class SdkClient:
         self._retries = RetryingClient(rules or RetryRules(), uniform)
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Any:
-        return await self._retried(lambda: self._kinesis.call(operation, request))
+        return await self._call_with_retries(lambda: self._kinesis.call(operation, request))
 
     async def subscribe(self, request: Mapping[str, Any]) -> Any:
-        async def open_one() -> Any:
+        async def open_subscription() -> Any:
             return self._kinesis.subscribe(request)
 
-        return await self._retried(open_one)
+        return await self._call_with_retries(open_subscription)
 
-    async def _retried(self, call: Callable[[], Any]) -> Any:
+    async def _call_with_retries(self, call: Callable[[], Any]) -> Any:
         while True:
             try:
-                answer = await call()
+                response = await call()
             except ServiceError as error:
                 pause_ms = self._retries.refused() if error.code in RETRIED else None
                 if pause_ms is None:
@@ -102,4 +102,4 @@ class SdkClient:
                 await asyncio.sleep(pause_ms / 1000)
             else:
                 self._retries.succeeded()
-                return answer
+                return response

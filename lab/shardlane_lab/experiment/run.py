@@ -65,7 +65,10 @@ class Course(ABC):
         self.complete = False
 
     async def run(self) -> None:
-        """Raises ``LabError`` if a step fails. Everything that it started is stopped on return."""
+        """Runs the steps of the experiment in order.
+
+        Raises ``LabError`` if a step fails. Everything that it started is stopped on return.
+        """
         try:
             async with AsyncExitStack() as stack:
                 await self.prepare(stack)
@@ -121,8 +124,8 @@ class Course(ABC):
             complete=self.complete,
             published_round=experiment.published_round,
             consumers=tuple(
-                replace(each, surfaced_throttles=collector.surfaced_throttles[each.label])
-                for each in self.named
+                replace(consumer, surfaced_throttles=collector.surfaced_throttles[consumer.label])
+                for consumer in self.named
             ),
             environment={
                 "python": platform.python_version(),
@@ -130,8 +133,8 @@ class Course(ABC):
                 **self.environment(),
             },
         )
-        # Gauges with the same time arrive in an arbitrary order.
-        gauges = sorted(collector.gauges, key=lambda each: (each.at_ms, each.label))
+        # Sort by label too, because gauges with the same time arrive in an arbitrary order.
+        gauges = sorted(collector.gauges, key=lambda gauge: (gauge.at_ms, gauge.label))
         return Run(record, collector.all_samples(), self.statistics(start_ms), gauges)
 
     def environment(self) -> Mapping[str, Any]:
@@ -174,25 +177,27 @@ class InProcesses(Course):
                 "label": label,
                 "interval_ms": consumer.interval_ms,
                 "workers": consumer.workers,
-                "consumer": named.efo_consumer,
+                "consumer": resources.efo_consumer,
             }
-            for (label, consumer), named in consumers
+            for (label, consumer), resources in consumers
             if consumer.kind not in MAPPING_KINDS
         ]
-        self._readers = await asyncio.gather(*(self._started(stack, each) for each in settings))
+        self._readers = await asyncio.gather(
+            *(self._start_process(stack, reader_settings) for reader_settings in settings)
+        )
 
     async def start_producer(self, stack: AsyncExitStack) -> Process:
         """Starts the producer, which begins to send as soon as it is ready."""
         load = asdict(self.experiment.plan())
         settings = {"kind": "producer", "label": "producer", "load": load}
-        return await self._started(stack, settings)
+        return await self._start_process(stack, settings)
 
     async def has_sent(self, producer: Process) -> None:
         await producer.finished.wait()
         if producer.died:
             raise ProcessError(producer.failure("failed"))
 
-    async def _started(self, stack: AsyncExitStack, settings: dict[str, Any]) -> Process:
+    async def _start_process(self, stack: AsyncExitStack, settings: dict[str, Any]) -> Process:
         process = Process({"stream": self.stream, **settings}, self.collector.tell)
         stack.push_async_callback(process.stop)
         await process.start(self.variables, self.ready_within_s)
@@ -232,11 +237,11 @@ async def until_received(
     """Waits until every consumer has every record, or no sample has arrived for ``quiet_s`` of loop
     time. ``look`` is awaited between checks, and determines their interval."""
     clock = asyncio.get_running_loop().time
-    received, since_s = collector.received, clock()
+    sample_count, since_s = collector.received, clock()
     while not collector.all_arrived and clock() - since_s < quiet_s:
         await look()
-        if collector.received != received:
-            received, since_s = collector.received, clock()
+        if collector.received != sample_count:
+            sample_count, since_s = collector.received, clock()
 
 
 async def play_events(
@@ -247,7 +252,7 @@ async def play_events(
     client, start_s = InProcessKinesis(model, wall_ms), clock()
     events: list[tuple[float, FaultPlan | int]] = [
         *experiment.fault_plans(),
-        *((each.at_s, each.shards) for each in experiment.reshards),
+        *((reshard.at_s, reshard.shards) for reshard in experiment.reshards),
     ]
     for at_s, change in sorted(events, key=lambda event: event[0]):
         await asyncio.sleep(max(0.0, start_s + at_s - clock()))
@@ -262,13 +267,13 @@ def shipped_consumer(label: str, kind: Kind) -> ConsumerRecord:
     """Returns a consumer with the resource names of the app's dev stage. Additional consumers of a
     kind have numbered names."""
     number = label.removeprefix(kind)
-    further = "" if number in ("", "-1") else number
+    suffix = "" if number in ("", "-1") else number
     is_function = kind in MAPPING_KINDS
     return ConsumerRecord(
         label=label,
         kind=kind,
-        function=f"order-latency-{kind.removeprefix('lambda-')}{further}" if is_function else None,
-        efo_consumer=f"shardlane-dev-{kind}{further}" if kind in FAN_OUT_KINDS else None,
+        function=f"order-latency-{kind.removeprefix('lambda-')}{suffix}" if is_function else None,
+        efo_consumer=f"shardlane-dev-{kind}{suffix}" if kind in FAN_OUT_KINDS else None,
         mapping_uuid=str(uuid.uuid5(_UUIDS, label)) if is_function else None,
     )
 

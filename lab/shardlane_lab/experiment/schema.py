@@ -30,8 +30,11 @@ _EXPECTED = {
 
 
 @cache
-def _adapter(kind: Any) -> TypeAdapter[Any]:
-    """Wraps ``kind`` in a tuple, which lets a standard dataclass inherit the configuration."""
+def _build_adapter(kind: Any) -> TypeAdapter[Any]:
+    """Returns a validator for a tuple that contains one ``kind``.
+
+    The tuple lets a standard dataclass inherit the configuration.
+    """
     return TypeAdapter(tuple[kind], config={"allow_inf_nan": False})
 
 
@@ -39,25 +42,28 @@ def validated(kind: type[T], values: Any, path: Path, line: int | None = None) -
     """Returns ``values`` as a ``kind``. Raises ``InputError`` naming the first invalid field."""
     key: Any = kind
     try:
-        result: T = _adapter(key).validate_python((values,))[0]
+        result: T = _build_adapter(key).validate_python((values,))[0]
     except ValidationError as error:
         raise InputError(path, next(problems(error, skip=1)), line) from error
     return result
 
 
 def problems(error: ValidationError, prefix: str = "", skip: int = 0) -> Iterator[str]:
-    """Yields one line for each invalid field. ``prefix`` replaces ``skip`` parts of its path."""
-    for each in error.errors():
-        kind = each["type"]
-        if kind == "too_short" and each["input"]:
+    """Yields one line for each invalid field.
+
+    The first ``skip`` parts of the field's path are replaced with ``prefix``.
+    """
+    for detail in error.errors():
+        kind = detail["type"]
+        if kind == "too_short" and detail["input"]:
             continue  # the list only counts as empty because its items are invalid
         if kind == "value_error":
-            message = str(each["ctx"]["error"])
+            message = str(detail["ctx"]["error"])
         elif kind in _MESSAGES:
             message = _MESSAGES[kind]
         else:
-            expected = _EXPECTED.get(kind) or each["msg"].replace("Input should", "must")
-            message = f"{expected.partition(', unable')[0]}, got {reprlib.repr(each['input'])}"
-        parts = (str(part) for part in each["loc"][skip:] if part != "[key]")
+            expected = _EXPECTED.get(kind) or detail["msg"].replace("Input should", "must")
+            message = f"{expected.partition(', unable')[0]}, got {reprlib.repr(detail['input'])}"
+        parts = (str(part) for part in detail["loc"][skip:] if part != "[key]")
         field = (prefix + ".".join(parts)).rstrip(".")
         yield printable(f"{field}: {message}" if field else message)

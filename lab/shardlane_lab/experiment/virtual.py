@@ -79,7 +79,9 @@ class SimulatedRun(Course):
         super().__init__(experiment, progress, journal, f"{experiment.name}-{seed}")
         self.stream = "order-events"
         self._calibration = calibration
-        self.named = [shipped_consumer(label, each.kind) for label, each in experiment.labels()]
+        self.named = [
+            shipped_consumer(label, consumer.kind) for label, consumer in experiment.labels()
+        ]
         self._measured = experiment.service.delays == "measured"
         self._model = Kinesis(
             delays=Delays.measured() if self._measured else Delays.none(),
@@ -99,79 +101,89 @@ class SimulatedRun(Course):
     async def read(self, stack: AsyncExitStack) -> None:
         consumers = [consumer for _, consumer in self.experiment.labels()]
         readers = [
-            await self._reader(named, consumer)
-            for named, consumer in zip(self.named, consumers, strict=True)
+            await self._prepare_reader(resources, consumer)
+            for resources, consumer in zip(self.named, consumers, strict=True)
         ]
-        self._go_on(stack, *readers)
+        self._start_tasks(stack, *readers)
         await asyncio.sleep(READING_BEFORE_S)
 
-    def _go_on(self, stack: AsyncExitStack, *parts: Coroutine[Any, Any, None]) -> None:
-        for part in parts:
-            stack.callback(self._group.create_task(part).cancel)
+    def _start_tasks(self, stack: AsyncExitStack, *coroutines: Coroutine[Any, Any, None]) -> None:
+        for coroutine in coroutines:
+            stack.callback(self._group.create_task(coroutine).cancel)
 
     async def send(self, stack: AsyncExitStack) -> None:
         events = play_events(self.experiment, self._model, self.stream, wall_ms)
-        self._go_on(stack, self._show(), events, *(each.tell_gauges() for each in self._library))
-        self._go_on(stack, *(run_incident() for run_incident in self._incidents))
-        client = self._sdk("producer")
+        self._start_tasks(
+            stack,
+            self._show_progress(),
+            events,
+            *(worker.tell_gauges() for worker in self._library),
+        )
+        self._start_tasks(stack, *(run_incident() for run_incident in self._incidents))
+        client = self._create_sdk_client("producer")
         await produce(self.experiment.plan(), client, self.stream, self.collector.tell, wall_ms)
 
     async def look(self) -> None:
         await asyncio.sleep(1.0)
 
-    async def _show(self) -> None:
-        begun_s = asyncio.get_running_loop().time()
+    async def _show_progress(self) -> None:
+        start_s = asyncio.get_running_loop().time()
         while True:
             await asyncio.sleep(SHOW_EVERY_S)
-            elapsed_s = asyncio.get_running_loop().time() - begun_s
+            elapsed_s = asyncio.get_running_loop().time() - start_s
             self.progress.update(self.collector, elapsed_s, self.experiment.seconds)
 
     # --- consumers ------------------------------------------------------------------------------
 
-    async def _reader(self, named: ConsumerRecord, consumer: Consumer) -> Coroutine[Any, Any, None]:
+    async def _prepare_reader(
+        self, resources: ConsumerRecord, consumer: Consumer
+    ) -> Coroutine[Any, Any, None]:
         """Sets up a consumer, and returns the coroutine that runs it."""
-        receiver = Receiver(named.label, self.collector.tell, wall_ms)
+        receiver = Receiver(resources.label, self.collector.tell, wall_ms)
         arn = None
         if consumer.kind in FAN_OUT_KINDS:
-            assert named.efo_consumer is not None
-            arn = await register_consumer(self._client, self._stream_arn, named.efo_consumer)
+            assert resources.efo_consumer is not None
+            arn = await register_consumer(self._client, self._stream_arn, resources.efo_consumer)
         if consumer.kind in MAPPING_KINDS:
-            return self._mapping(named, consumer, receiver, arn).run()
+            return self._create_mapping(resources, consumer, receiver, arn).run()
         if consumer.kind.startswith("shardlane-"):
-            self._library.append(self._library_consumer(named, consumer, receiver))
+            self._library.append(self._create_library_consumer(resources, consumer, receiver))
             return self._library[-1].run()
-        client = self._sdk(f"{named.label}/retries")
+        client = self._create_sdk_client(f"{resources.label}/retries")
         if arn is not None:
             return SubscribeLoop(receiver, client, self.stream, arn).run()
-        # Without service delays or a pause, a throttled loop would stop virtual time.
+        # Enforce a minimum pause if the service has no delays. Otherwise, a throttled loop would
+        # never wait, and virtual time would stop.
         interval_ms = max(consumer.interval_ms, 0 if self._measured else ROUND_TRIP_MS)
         poller = GetRecordsLoop(receiver, client, self.stream, interval_ms / 1000)
         await poller.open()
-        return _late(self._random(f"{named.label}/start").random(), poller)
+        return _start_after(self._create_random(f"{resources.label}/start").random(), poller)
 
-    def _library_consumer(
-        self, named: ConsumerRecord, consumer: Consumer, receiver: Receiver
+    def _create_library_consumer(
+        self, resources: ConsumerRecord, consumer: Consumer, receiver: Receiver
     ) -> LibraryConsumer:
         environment = Environment(
-            owner=lambda: f"shardlane/{named.label}",
+            owner=lambda: f"shardlane/{resources.label}",
             wall_ms=wall_ms,
-            random=self._random(named.label),
+            random=self._create_random(resources.label),
             has_threads=False,
         )
         return LibraryConsumer(
             receiver,
             InProcessPort(self._client, wall_ms),
             self.stream,
-            Source.fan_out(named.efo_consumer)
-            if named.efo_consumer
+            Source.fan_out(resources.efo_consumer)
+            if resources.efo_consumer
             else Source.polling(consumer.interval_ms / 1000),
             consumer.workers,
             Tuning(environment=environment),
         )
 
-    def _function(self, name: str, consumer: Consumer, receiver: Receiver) -> InProcessFunction:
+    def _create_function(
+        self, name: str, consumer: Consumer, receiver: Receiver
+    ) -> InProcessFunction:
         workers = consumer.workers if "workers" in consumer.model_fields_set else WORKERS
-        random = self._random(f"{receiver.label}/backoff")
+        random = self._create_random(f"{receiver.label}/backoff")
         metrics = partial(function_metrics, receiver.label, name, self.data.append)
         deploy = partial(
             InProcessFunction,
@@ -181,21 +193,21 @@ class SimulatedRun(Course):
             duration_s=OVERHEAD_S,
             observer=self.data.append,
         )
-        if (failing := self.experiment.failing_key) is None:
+        if (failing_key := self.experiment.failing_key) is None:
             return deploy(handler=OrderLatency(receiver, workers, random, metrics()).handler)
-        code = ParkingOrderLatency(receiver, workers, random, metrics, failing)
+        code = ParkingOrderLatency(receiver, workers, random, metrics, failing_key)
         function = deploy(handler=code.handler)
         self._incidents.append(partial(code.run_incident, function.invoke))
         return function
 
-    def _mapping(
-        self, named: ConsumerRecord, consumer: Consumer, receiver: Receiver, arn: str | None
+    def _create_mapping(
+        self, resources: ConsumerRecord, consumer: Consumer, receiver: Receiver, arn: str | None
     ) -> EventSourceMapping:
-        assert named.function is not None
-        assert named.mapping_uuid is not None
-        function = self._function(named.function, consumer, receiver)
+        assert resources.function is not None
+        assert resources.mapping_uuid is not None
+        function = self._create_function(resources.function, consumer, receiver)
         identity = MappingIdentity(
-            uuid=named.mapping_uuid,
+            uuid=resources.mapping_uuid,
             function_name=function.name,
             stream_arn=self._stream_arn,
             consumer_arn=arn,
@@ -203,27 +215,30 @@ class SimulatedRun(Course):
         return EventSourceMapping(
             config=self.experiment.mapping.over(RECOMMENDED),
             identity=identity,
-            kinesis=InProcessKinesis(self._model, wall_ms, self._caller(arn)),
+            kinesis=InProcessKinesis(self._model, wall_ms, self._choose_caller(arn)),
             invoke=function.invoke,
             wall_ms=wall_ms,
             observer=self.data.append,
-            destination=_forget,
-            rng=self._random(f"{named.label}/mapping"),
+            destination=_discard_message,
+            rng=self._create_random(f"{resources.label}/mapping"),
             timing=PollTiming.measured() if self._measured else PollTiming.exact(),
         )
 
-    def _caller(self, arn: str | None) -> Caller:
-        """A single standard mapping is never throttled, as in the published measurement. There is
-        no such evidence for several mappings, so they are throttled like other clients."""
-        standard = sum(each.kind == "lambda-standard" for each in self.named)
-        return Caller.API if arn is None and standard > 1 else Caller.EVENT_SOURCE_MAPPING
+    def _choose_caller(self, arn: str | None) -> Caller:
+        """Returns the caller type that determines whether the local Kinesis throttles a mapping.
 
-    def _sdk(self, purpose: str) -> SdkClient:
+        A single standard mapping is never throttled, as in the published measurement. There is no
+        such evidence for several mappings, so they are throttled like other clients.
+        """
+        standard_count = sum(consumer.kind == "lambda-standard" for consumer in self.named)
+        return Caller.API if arn is None and standard_count > 1 else Caller.EVENT_SOURCE_MAPPING
+
+    def _create_sdk_client(self, purpose: str) -> SdkClient:
         return SdkClient(
-            self._client, self._random(purpose).random, RETRY_CALIBRATIONS[self._calibration]
+            self._client, self._create_random(purpose).random, RETRY_CALIBRATIONS[self._calibration]
         )
 
-    def _random(self, purpose: str) -> Random:
+    def _create_random(self, purpose: str) -> Random:
         """Returns a separate generator for each purpose, so that an additional draw for one purpose
         does not change the others."""
         return Random(f"{self.experiment.service.seed}/{purpose}")
@@ -239,15 +254,17 @@ class SimulatedRun(Course):
             "model": "service",
             "calibration": self._calibration,
             **super().environment(),
-            "mappings": {each.label: config for each in self.named if each.mapping_uuid},
+            "mappings": {
+                consumer.label: config for consumer in self.named if consumer.mapping_uuid
+            },
         }
 
 
-async def _late(seconds: float, poller: GetRecordsLoop) -> None:
+async def _start_after(seconds: float, poller: GetRecordsLoop) -> None:
     """Starts a poller after a delay, because real processes do not start simultaneously."""
     await asyncio.sleep(seconds)
     await poller.run()
 
 
-async def _forget(message: dict[str, Any]) -> None:
+async def _discard_message(message: dict[str, Any]) -> None:
     """An on-failure destination that discards its messages."""

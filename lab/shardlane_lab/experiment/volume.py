@@ -25,20 +25,23 @@ def check_volume(source: str, runs: Collection[Experiment], *, on_aws: bool) -> 
     samples = sum(run.record_count * len(run.labels()) for run in runs)
     remedy = "reduce seconds, load.rate_per_s, or the number of consumers or variants"
     check(samples, MAX_SAMPLES, "samples (records × consumers)", remedy)
-    if on_aws:  # AWS stores the payloads and the metrics of each call
+    if on_aws:
+        # The other limits do not apply, because AWS stores the payloads and each call's metrics.
         return
     for run in runs:
         payload_mib = run.record_count * run.load.record_bytes / 1024**2
         remedy = "reduce seconds, load.rate_per_s or load.record_bytes"
         check(payload_mib, MAX_PAYLOAD_MIB, "MiB of payloads", remedy)
         remedy = "increase interval_ms, or reduce seconds, shards or the number of pollers"
-        check(_polls(run), MAX_POLLS, "GetRecords calls", remedy)
+        check(_estimate_polls(run), MAX_POLLS, "GetRecords calls", remedy)
 
 
-def _polls(run: Experiment) -> float:
-    per_s = sum(
-        1000 / (each.interval_ms + ROUND_TRIP_MS) if each.kind in POLLER_KINDS else 1
-        for _, each in run.labels()
-        if each.kind in (*POLLER_KINDS, "lambda-standard")
+def _estimate_polls(run: Experiment) -> float:
+    polls_per_s = sum(
+        1000 / (consumer.interval_ms + ROUND_TRIP_MS) if consumer.kind in POLLER_KINDS else 1
+        for _, consumer in run.labels()
+        if consumer.kind in (*POLLER_KINDS, "lambda-standard")
     )
-    return per_s * run.seconds * max([run.shards, *(each.shards for each in run.reshards)])
+    return (
+        polls_per_s * run.seconds * max([run.shards, *(reshard.shards for reshard in run.reshards)])
+    )

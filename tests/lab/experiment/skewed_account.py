@@ -82,7 +82,7 @@ def finished_run(*, start_s, seconds, skew_s=0, account=None, stopped_after_s=No
     run.collector.tell("started", start_ms=start_ms)
     for seq in range(stopped_after_s or seconds):
         run.collector.tell("sent", seq=seq, put_ms=PUT_MS)
-    for sample in run._new_samples(run.named[0], start_ms):
+    for sample in run._read_new_samples(run.named[0], start_ms):
         run.collector.sample(sample)
     asyncio.run(run.record())
     return run.result()
