@@ -36,14 +36,14 @@ EVERYWHERE = {
         "The stream uses a customer managed key only when the stage specifies one."
     ),
 }
-"""The reason for each rule. A rule matches only with the prefix of its pack."""
+"""The reason for accepting each rule's findings. An ID must start with the rule pack's name."""
 
 
 FROM_ECR = Acknowledgment(
     id="AwsSolutions::AwsSolutions-IAM5[Resource::*]",
     reason="ecr:GetAuthorizationToken does not support resource-level permissions.",
 )
-"""Applies only to the role that pulls the worker's image."""
+"""The finding that is accepted only for the role that pulls the worker's image."""
 
 
 def acknowledge(app: App) -> None:

@@ -75,7 +75,8 @@ def _add_functions(shared: SharedResources, orders: OrderStream) -> dict[str, Ke
         ),
     }
     for consumer in consumers.values():
-        if consumer.props.starting_position == "LATEST":  # read by `shardlane lint`
+        if consumer.props.starting_position == "LATEST":
+            # Record the reason for LATEST in the template, where `shardlane lint` reads it.
             mapping = cast(CfnResource, consumer.mapping.node.default_child)
             mapping.add_metadata("shardlane", {"acknowledged": {"latest": LATEST_REASON}})
     if settings.load:
@@ -91,7 +92,11 @@ def _fixed_names(construct_id: str, function_name: str | None) -> FunctionNames:
 def _add_observability(
     stack: Stack, shared: SharedResources, consumers: Mapping[str, KeyedConsumer]
 ) -> None:
-    """Uses literal names, because an export cannot change while another stack imports it."""
+    """Adds the alarms and the dashboard to ``stack``.
+
+    They refer to the stream and the functions by literal names, because an export cannot change
+    while another stack imports it.
+    """
     stage, settings = shared.stage, shared.stage.settings
     props = shared.add_alarm_notifications(stack, "Alarms")
     stream = settings.stream_name or str(settings.stream_arn).rpartition("/")[2]

@@ -10,11 +10,12 @@ from stacks.errors import ConfigFileError
 
 ROOT = Path(__file__).resolve().parent.parent
 CDK_JSON = ROOT / "cdk.json"
-"""The tests replace this path in their own process. No variable or option can change it."""
+"""The project's configuration file. The tests replace this path in their own process, but no
+environment variable or option can change it."""
 MAX_MIB = 16
 MAX_DEPTH = 100
 ASSET_METADATA = {"aws:cdk:enable-asset-metadata": True}
-"""Writes the folder of each asset into the templates, as the CDK CLI does."""
+"""The context that writes each asset's folder into the templates, as the CDK CLI does."""
 
 
 def default_context() -> dict[str, Any]:
@@ -28,7 +29,10 @@ def file_context() -> dict[str, Any]:
 
 
 def read_context(path: Path) -> dict[str, Any]:
-    """Accepts UTF-8, UTF-16 and UTF-32, with or without a BOM. Raises ``ConfigFileError``."""
+    """Returns the ``context`` object of a ``cdk.json`` file.
+
+    Accepts UTF-8, UTF-16 and UTF-32, with or without a BOM. Raises ``ConfigFileError``.
+    """
     too_deep = ConfigFileError(f"{path}: values must be nested at most {MAX_DEPTH} levels deep")
     data = _read_bytes(path)
     try:

@@ -10,7 +10,8 @@ CONSOLE_HOSTS = {
     "aws-us-gov": "console.amazonaws-us-gov.com",
     "aws-eusc": "console.amazonaws-eusc.eu",
 }
-"""These cannot be derived from ``AWS::URLSuffix``. The isolated partitions have no public host."""
+"""The console's host in each partition, which cannot be derived from ``AWS::URLSuffix``. The
+isolated partitions have no public host."""
 
 
 def add_console_url(stack: Stack, output_id: str, path: str) -> None:

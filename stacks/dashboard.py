@@ -68,7 +68,10 @@ WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
         ("StalledShards", MAX, "stalled"),
     ),
 }
-"""Each process publishes its own values, so a maximum is that of the worst process."""
+"""The worker's graphs by title, with the metric, statistic and label of each line.
+
+Each process publishes its own values, so a maximum is that of the worst process.
+"""
 
 
 class StageDashboard(SectionedDashboard):
@@ -81,9 +84,12 @@ class StageDashboard(SectionedDashboard):
         fan_out: Sequence[str],
         on_failure: sqs.IQueue | s3.IBucket,
     ) -> None:
-        """``consumers`` maps the functions' labels to their metrics. Only the two latency consumers
+        """Adds the dashboard, and stack outputs with its name and URL.
+
+        ``consumers`` maps the functions' labels to their metrics. Only the two latency consumers
         have receive times and costs. ``fan_out`` names all stream consumers. The stack's alarms
-        must already exist."""
+        must already exist.
+        """
         settings = stage.settings
         # Dashboards are global, so the same stage in two Regions needs two names.
         name = settings.dashboard_name or f"{stage.prefix}-{stack.region}"
@@ -150,8 +156,11 @@ def _arrival_to_handler_graphs(consumers: Sequence[Watched]) -> list[cloudwatch.
 def _send_to_arrival_graph(
     settings: StageSettings, labels: Sequence[str]
 ) -> cloudwatch.GraphWidget:
-    """Includes the average, because a fast producer clock makes the values negative, and CloudWatch
-    then omits the percentiles."""
+    """Returns a graph of the time from sending a record to its arrival in the stream.
+
+    Includes the average, because a fast producer clock makes the values negative, and CloudWatch
+    then omits the percentiles.
+    """
     lines = _latency_lines(settings, "SendToArrival", labels, ["p99", "p50", "Average"])
     return graph("Send to arrival (ms)", lines, width=LATENCY_WIDTH, minimum=None)
 

@@ -35,7 +35,10 @@ _RESERVED_ARGUMENTS = RESERVED_ARGUMENTS | {
 
 @dataclass(frozen=True)
 class FunctionNames:
-    """CloudFormation generates the names that are ``None``."""
+    """The construct ID of a function, and the names of the function and its log group.
+
+    CloudFormation generates the names that are ``None``.
+    """
 
     construct_id: str
     function: str | None = None
@@ -164,10 +167,10 @@ def _build_mapping_props(stage: StageConfig, kind: str, settings: ConsumerSettin
 def _names_for_position(
     stack: Stack, construct_id: str, function_name: str | None, mapping: MappingProps
 ) -> FunctionNames:
-    """Gives each starting position its own function.
+    """Returns names with a suffix for the starting position, so each has its own function.
 
-    A new position replaces the mapping. CloudFormation creates the new one first, and Lambda
-    allows only one mapping between a function and a source.
+    A new position replaces the mapping. CloudFormation creates the new one first, and Lambda allows
+    only one mapping between a function and a source.
     """
     suffixes = {"TRIM_HORIZON": "", "LATEST": "-latest"}
     suffix = suffixes.get(mapping.starting_position, f"-at-{mapping.starting_timestamp_s}")

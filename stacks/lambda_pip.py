@@ -35,13 +35,15 @@ def lambda_environment(python_version: str, machine: str) -> markers.Environment
 def main() -> None:
     python_version, machine, *args = sys.argv[1:]
     markers.default_environment = lambda: lambda_environment(python_version, machine)
-    # This is not a public interface of pip. If it changes, stop instead of omitting a package.
+    # Check that the replacement took effect, because it is not a public interface of pip. If pip
+    # changes, stop instead of omitting a package.
     if not markers.Marker('"Lambda" in platform_version').evaluate():
         sys.exit(
             "This version of pip cannot evaluate markers for Lambda. "
             "Install the version that requirements-dev.txt pins."
         )
-    # The empty option overrides a configured one, which would restart pip without these markers.
+    # An empty --python overrides an interpreter in pip's configuration, which would restart pip
+    # without these markers.
     sys.argv[1:] = ["--python=", *args]
     runpy.run_module("pip", run_name="__main__", alter_sys=True)
 

@@ -11,7 +11,7 @@ from stacks.errors import NodeError
 
 REQUIRED_NODE = 22
 OLDEST_NODE = 20
-"""This version has reached its end of life, but it still works and is accepted."""
+"""The oldest accepted version of Node.js. It has reached its end of life, but still works."""
 # jsii (@jsii/check-node) omits its end-of-life warning for the major versions in this variable. The
 # warning takes 11 lines in every process and would hide more important output.
 SILENCE = "JSII_SILENCE_WARNING_END_OF_LIFE_NODE_VERSION"

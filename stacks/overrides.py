@@ -39,7 +39,10 @@ def split_context(context: Mapping[str, Any], stage: str) -> tuple[dict[str, Any
 
 
 def from_json(value: Any) -> Any:
-    """The CDK CLI passes every value as text. Invalid JSON is left for validation to report."""
+    """Parses a string as JSON, and returns any other value unchanged.
+
+    The CDK CLI passes every value as text. Invalid JSON is left for validation to report.
+    """
     try:
         return json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):

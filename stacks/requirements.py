@@ -22,7 +22,8 @@ from stacks.errors import SynthesisError
 
 PYTHON_VERSION = RUNTIME.name.removeprefix("python")
 PYTHON_RELEASE = f"{PYTHON_VERSION}.99"
-"""A late patch release, because Lambda keeps updating its runtime."""
+"""The Python version for which markers are evaluated. Its patch number is high, because Lambda
+keeps updating its runtime."""
 GLIBC_MINOR = 34
 POWERTOOLS = "aws-lambda-powertools"
 _SHARDLANE_NOT_FOUND = re.compile(
@@ -62,11 +63,13 @@ def install_requirements(
     except SynthesisError as error:
         if "different python" not in str(error).lower():
             raise
-        # pip first selects packages for 3.13.0, because many that declare `<=3.13` mean any 3.13.
+        # Retry for a late patch release. The first attempt selects packages for 3.13.0, because
+        # many that declare `<=3.13` mean any 3.13.
         command.append(f"--python-version={PYTHON_RELEASE}")
         packages, output = _run_pip(command, file, target, platform)
     if not packages and (excluded := _EXCLUDED.search(output)):
-        # Poetry exports `<=3.13` as `<= "3.13.0"`. Such a function must not lose its packages.
+        # The markers excluded every package, so retry for the first patch release. Poetry exports
+        # `<=3.13` as `<= "3.13.0"`, and such a function must not lose its packages.
         first_release = f"{PYTHON_VERSION}.0"
         packages, _ = _run_pip(_pip_command(architecture, first_release), file, target, platform)
         outcome = f"the packages for Python {first_release}" if packages else "no packages"
@@ -104,7 +107,10 @@ def _run_pip(
 
 
 def _pip_command(architecture: str, release: str) -> list[str]:
-    """Lists every platform tag, because pip does not derive the earlier ones from the latest."""
+    """Returns the pip command that installs wheels for Lambda.
+
+    Lists every platform tag, because pip does not derive the earlier ones from the latest.
+    """
     machine = "aarch64" if architecture == "arm64" else "x86_64"
     tags = [*(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 4, -1)), "manylinux2014"]
     return [
@@ -117,7 +123,10 @@ def _pip_command(architecture: str, release: str) -> list[str]:
 
 
 def _describe_failure(file: Path, platform: str, result: subprocess.CompletedProcess[str]) -> str:
-    """pip explains a conflict on standard output, and its other errors on standard error."""
+    """Returns the error message for a failed installation, with pip's output and a remedy.
+
+    pip explains a conflict on standard output, and its other errors on standard error.
+    """
     _, heading, conflict = result.stdout.partition("The conflict is caused by:")
     output = f"{result.stderr.strip()}\n{heading}{conflict}".strip()
     remedy = f"Every package needs a wheel for {platform}. {_WHEEL_REMEDY}"

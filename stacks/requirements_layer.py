@@ -22,8 +22,11 @@ from stacks.requirements import Package, install_requirements
 from stacks.stage import StageConfig
 
 SITE_PACKAGES = f"python/lib/{RUNTIME.name}/site-packages"
-"""Lambda searches this folder before ``python``, where the shared layers are. In one folder, it
-would merge two versions of a package file by file."""
+"""The layer's folder for the function's own packages.
+
+Lambda searches it before ``python``, where the shared layers are. If the layers used one folder,
+Lambda would merge two versions of a package file by file.
+"""
 METADATA_TYPE = "shardlane:requirements"
 """Construct metadata from which the lab installs the same packages for the local Python."""
 
@@ -38,7 +41,8 @@ def add_requirements_layer(
     file = (stage.sources / "functions" / folder).resolve() / "requirements.txt"
     if not file.is_file():
         return None
-    # The CDK sorts a function's layers by ID, and the checks assume that the last one wins.
+    # This ID sorts after those of the shared layers. The CDK sorts a function's layers by ID, and
+    # the package checks assume that the last one takes precedence.
     layer_id = f"Vendored-{folder}"
     if existing := stack.node.try_find_child(layer_id):
         return cast(lambda_.LayerVersion, existing)
@@ -76,7 +80,7 @@ def _build_layer(stack: Stack, file: Path, content: Path, stage: StageConfig) ->
         with suppress(BundleError):
             compile_layer(content / "python", interpreter)
     for path in content.rglob("*"):
-        # Lambda reads the layer as another user, whatever the local umask is.
+        # Make the path readable despite the local umask, because Lambda runs as another user.
         path.chmod(0o755 if path.stat().st_mode & 0o100 else 0o644)
     return packages
 

@@ -92,11 +92,13 @@ class ConsumerSettings(Validated):
     parking_consumer: ConsumerName = None
     memory_mb: Annotated[int, Field(ge=128, le=32_768)] = 128
     timeout_s: Annotated[int, Field(ge=1, le=5_400)] = 30
-    """Much longer than a batch needs. It limits how long a hanging call blocks a shard."""
+    """The function's timeout, which limits how long a hanging call blocks a shard. The default is
+    much longer than a batch needs."""
     workers: Annotated[int, Field(ge=1, le=64)] = 4
     reserved_concurrency: Annotated[int | None, Field(ge=1)] = None
     log_keys: bool = False
-    """Off by default because partition keys can identify people."""
+    """Whether logs contain partition keys. It is off by default because keys can identify
+    people."""
     log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"] = "INFO"
     paused: Annotated[bool | None, Field(description="true or false")] = None
     mapping: MappingSettings = MappingSettings()
@@ -114,7 +116,8 @@ class WorkerSettings(Validated):
     workers: Annotated[int, Field(ge=1, le=256)] = 8
     cpu_units: Literal[256, 512, 1_024, 2_048, 4_096] = 256
     memory_mb: Annotated[int, Field(ge=512, le=30_720)] = 1_024
-    """A worker that read 10 MiB from each of 60 shards concurrently was measured at 820 MB."""
+    """The memory of each task. A worker that read 10 MiB from each of 60 shards concurrently was
+    measured at 820 MB."""
     stop_timeout_s: Annotated[int, Field(ge=30, le=120)] = 60
     handler_timeout_s: Annotated[int | None, Field(ge=1)] = None
     status_port: Annotated[int | None, Field(ge=0, le=65_535)] = None
@@ -248,7 +251,10 @@ def stage_settings(
 def _apply_overrides(
     base: object, overrides: Mapping[str, Any], prefix: str = ""
 ) -> dict[str, Any]:
-    """Keeps unknown keys, so that validation reports them."""
+    """Returns ``base`` with the overrides applied. An override of ``None`` removes a setting.
+
+    Keeps unknown keys, so that validation reports them.
+    """
     result = dict(base) if isinstance(base, Mapping) else {}
     for name, value in overrides.items():
         is_known = prefix + name in FIELDS or prefix == "tags."

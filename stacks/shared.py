@@ -28,7 +28,9 @@ BUNDLING_FAILED = "Failed to bundle asset"
 
 
 class SharedResources:
-    """Creates each resource on first use, so an invalid mapping is reported before pip runs.
+    """The layers, parking lot and on-failure destination that a stage's consumers share.
+
+    Creates each resource on first use, so an invalid mapping is reported before pip runs.
 
     This class is not a construct, because another parent would change the logical IDs.
     """
@@ -41,7 +43,10 @@ class SharedResources:
 
     @cached_property
     def layers(self) -> list[lambda_.ILayerVersion]:
-        """Powertools is pinned by hash so that measurements from different machines compare."""
+        """The dependencies layer and the shardlane layer, which every function uses.
+
+        Powertools is pinned by hash so that measurements from different machines are comparable.
+        """
         pins = self.stage.sources / "layers" / "dependencies"
         stack, bytecode = self.stack, self.stage.settings.bytecode
         runtime = RUNTIME if bytecode else None

@@ -43,7 +43,8 @@ class StageConfig:
 
     @property
     def removal(self) -> RemovalPolicy:
-        # Resources retained from a failed first deployment would block the next one.
+        # Retain resources unless their creation is rolled back, because those left by a failed
+        # first deployment would block the next one.
         retain = RemovalPolicy.RETAIN_ON_UPDATE_OR_DELETE
         return retain if self.retains_data else RemovalPolicy.DESTROY
 

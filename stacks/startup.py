@@ -15,7 +15,10 @@ from stacks.node import prepare_node
 
 
 def prepare() -> None:
-    """Checks what the CDK needs, before the several seconds that importing it takes."""
+    """Checks the Python environment, ``cdk.json`` and Node.js.
+
+    This runs before the CDK is imported, because the import takes several seconds.
+    """
     _use_environment_with_the_cdk()
     # In a clone, deploy its source even if another copy of shardlane is installed.
     sys.path.insert(0, str(ROOT / "layers" / "shardlane" / "python"))
@@ -40,7 +43,7 @@ def exit_on_error() -> Iterator[None]:
     except (NodeError, SettingsError, SynthesisError) as error:
         sys.exit(f"error: {error}")
     except RuntimeError as error:
-        # The CDK's errors have no types in Python.
+        # Recognize a validation error by its text, because CDK errors have no types in Python.
         _, heading, problems = str(error).partition("Validation failed with the following errors:")
         if not heading:
             raise
@@ -48,7 +51,10 @@ def exit_on_error() -> Iterator[None]:
 
 
 def _use_environment_with_the_cdk() -> None:
-    """``cdk.json`` runs ``python3``. If that Python lacks the CDK, this restarts in ``.venv``."""
+    """Restarts the app in ``.venv`` if this Python lacks the CDK.
+
+    ``cdk.json`` runs ``python3``, which need not be the project's Python.
+    """
     if importlib.util.find_spec("aws_cdk"):
         return
     python = ROOT / ".venv" / "bin" / "python"

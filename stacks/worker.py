@@ -37,7 +37,8 @@ HOLD_LEASES = [
     "dynamodb:UpdateItem",
 ]
 FIND_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:ListStreamConsumers"]
-# The image has no curl. Unlike urllib, http.client ignores proxy variables.
+# The health check is a Python script, because the image has no curl. It uses http.client, which
+# ignores proxy variables, unlike urllib.
 GET_HEALTH = (
     "import http.client, sys; c = http.client.HTTPConnection('127.0.0.1', {port}, timeout=15); "
     "c.request('GET', '/health'); r = c.getresponse(); print(r.read()); sys.exit(r.status != 200)"
@@ -78,7 +79,10 @@ class Worker(Construct):
         CfnOutput(Stack.of(self), "LeaseTableName", value=self._leases.table_name)
 
     def _add_lease_table(self) -> dynamodb.ITable:
-        """The schema is that of the Kinesis Client Library, which can take the table over."""
+        """Creates the lease table, or imports the one that the settings name.
+
+        The schema is that of the Kinesis Client Library, which can take the table over.
+        """
         if self._worker.lease_table is not None:
             return dynamodb.Table.from_table_name(self, "Leases", self._worker.lease_table)
         return dynamodb.Table(
@@ -129,7 +133,10 @@ class Worker(Construct):
         return STATUS_PORT if self._worker.image == BUILT else 0
 
     def _build_health_check(self) -> ecs.HealthCheck:
-        """ECS runs the check inside the container, so the status port stays on loopback."""
+        """Returns a check that requests ``/health``, or tests for the process if it has no port.
+
+        ECS runs the check inside the container, so the status port stays on loopback.
+        """
         port = self._status_port
         probe = GET_HEALTH.format(port=port) if port else "import os; os.kill(1, 0)"
         return ecs.HealthCheck(
@@ -151,7 +158,7 @@ class Worker(Construct):
             return ecs.ContainerImage.from_asset(
                 str(sources),
                 file="deploy/Dockerfile",
-                # The default is the platform of the machine that runs the deployment.
+                # Set the platform, because the default is that of the machine that deploys.
                 platform=platform.LINUX_ARM64 if arm64 else platform.LINUX_AMD64,
                 exclude=["*", "!deploy", "!layers", "!cli", "!stacks", "!examples",
                          "!pyproject.toml", "!README.md", "!LICENSE", "**/__pycache__",
@@ -178,14 +185,15 @@ class Worker(Construct):
             source = f"efo:{self._orders.for_boto3.stream_consumer_name}"
         timeout_s = worker.handler_timeout_s
         return [
-            # A name would refer to the task's own account.
+            # Pass an existing stream's ARN, because a name would refer to the task's own account.
             self._settings.stream_arn or self._orders.stream.stream_name,
             *("--handler", worker.handler),
             *("--source", source),
             *("--workers", str(worker.workers)),
             "--by-key",
             *("--leases", f"dynamodb:{self._leases.table_name}"),
-            # A worker logs a warning if existing leases override an explicit start.
+            # Omit the default start, because a worker logs a warning if existing leases override an
+            # explicit one.
             *(("--start", worker.start) if worker.start != "latest" else ()),
             *("--drain", str(worker.stop_timeout_s - RESERVE_S)),
             *("--on-failure", self._settings.policy),
@@ -201,8 +209,9 @@ class Worker(Construct):
         stream, consumer = self._orders.stream, self._orders.for_boto3
         statements = [(READ_STREAM, stream.stream_arn), (HOLD_LEASES, self._leases.table_arn)]
         if self._worker.source == "efo":
-            # Kinesis authorizes a lookup by name on the ARN without its timestamp, and a consumer
-            # that is registered again has a new timestamp.
+            # Also allow the consumer's ARN with no timestamp and with any timestamp. Kinesis
+            # authorizes a lookup by name on the ARN without it, and a consumer that is registered
+            # again has a new one.
             arn_prefix = f"{stream.stream_arn}/consumer/{consumer.stream_consumer_name}"
             reason = "The wildcard matches only the creation time of one named stream consumer."
             acknowledge_wildcard(role, f"{arn_prefix}:*", reason)
@@ -251,7 +260,10 @@ class Worker(Construct):
         )
 
     def _add_vpc(self) -> ec2.Vpc:
-        """Uses public subnets to avoid the cost of a NAT gateway. All traffic is outbound."""
+        """Creates the worker's VPC with flow logs.
+
+        Uses public subnets to avoid the cost of a NAT gateway. All traffic is outbound.
+        """
         network = ec2.Vpc(
             self,
             "Network",

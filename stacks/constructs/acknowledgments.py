@@ -18,7 +18,10 @@ def acknowledge_dead_letter_queue(queue: IConstruct) -> None:
 
 
 def acknowledge_wildcard(grantee: iam.IGrantable, arn: str, reason: str) -> None:
-    """Accepts one resource with a wildcard in a role's policies, and no other."""
+    """Acknowledges cdk-nag's finding about the wildcard in ``arn`` for the grantee's role.
+
+    Other wildcards in the role's policies are still reported.
+    """
     role = cast(IConstruct, grantee.grant_principal)
     if hasattr(role, "node"):  # A principal need not be a construct.
         role.node.add_validation(_Wildcard(role, arn, reason))
@@ -26,8 +29,11 @@ def acknowledge_wildcard(grantee: iam.IGrantable, arn: str, reason: str) -> None
 
 @jsii.implements(IValidation)
 class _Wildcard:
-    """The finding's ID contains the resolved ARN. For a resource of another stack, that is known
-    only at the end of synthesis."""
+    """A validation that acknowledges cdk-nag's finding about one wildcard ARN.
+
+    The finding's ID contains the resolved ARN. For a resource of another stack, that is known only
+    at the end of synthesis.
+    """
 
     def __init__(self, role: IConstruct, arn: str, reason: str) -> None:
         self._role, self._arn, self._reason = role, arn, reason
@@ -40,7 +46,7 @@ class _Wildcard:
 
 
 def _format_for_nag(value: object) -> str:
-    """Writes a value as cdk-nag reports it."""
+    """Formats a resolved CloudFormation value as it appears in the ID of a cdk-nag finding."""
     match value:
         case str():
             return value.replace("${", "<").replace("}", ">")

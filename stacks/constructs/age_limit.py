@@ -21,7 +21,8 @@ class AgeLimit:
 
     @classmethod
     def of(cls, watched: Watched, retention_hours: int) -> AgeLimit | None:
-        """Returns the consumer's limit, or ``None`` if the retention period is its deadline."""
+        """Returns the consumer's age limit, or ``None`` if it has none below the retention
+        period."""
         age_s = watched.max_record_age_s
         if age_s is None or not 0 < age_s < retention_hours * 3_600:
             return None
@@ -29,17 +30,24 @@ class AgeLimit:
 
     @property
     def alarm_after_ms(self) -> int:
-        """Halfway from the batching window, for which healthy records can wait, to the limit."""
+        """The lag at which the alarm fires: halfway between the batching window and the age limit.
+
+        Even a healthy consumer's records can wait for the length of the batching window.
+        """
         return (self.batching_window_s + self.age_s) * 1_000 // 2
 
     @property
     def raised_age_s(self) -> int:
-        """The highest limit that Lambda accepts, or no limit if the mapping already has that."""
+        """The value to which an operator should raise the age limit.
+
+        It is the highest that Lambda accepts, or unlimited if the mapping already has that value.
+        """
         return MAX_AGE_S if self.age_s < MAX_AGE_S else ENDLESS_AGE_S
 
     @property
     def warning(self) -> str:
-        """The sentences for an alarm during which a backlog grows."""
+        """The warning about the age limit, for the description of an alarm that indicates a growing
+        backlog."""
         return (
             f"{describe_age_limit(self.age_s)} If the backlog can reach that age, first raise "
             "that limit, also in its definition."

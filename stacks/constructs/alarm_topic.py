@@ -35,7 +35,7 @@ class AlarmTopic(sns.Topic):
         key: kms.IKey | None = None,
     ) -> None:
         super().__init__(scope, construct_id, enforce_ssl=True, master_key=key)
-        # The TLS statement replaces the default topic policy, which allowed alarms to publish.
+        # Allow alarms to publish. The default topic policy did, but the TLS statement replaces it.
         self.add_to_resource_policy(_allow_alarms(["sns:Publish"], self.topic_arn))
         grant_key_to_alarms(self)
         if email is not None:

@@ -46,16 +46,19 @@ LONGEST_SUBSCRIPTION_MIN = 5
 """The maximum lifetime of a fan-out subscription, after which the consumer subscribes again."""
 LAG_WINDOW_MIN = 5
 WARM_UP_MIN = 15
-"""A new mapping or worker has published nothing yet, which must not fire an alarm."""
+"""The warm-up period of an alarm on missing data. A new mapping or worker has published nothing
+yet, which must not fire the alarm."""
 MAX_THROTTLES_PER_MIN = 10
-"""The SDK's retries absorb a few throttled requests."""
+"""The threshold of the parking table's throttling alarm. It is above zero because the SDK's retries
+absorb a few throttled requests."""
 STUCK_AFTER_S = 300
 """The checkpoint age above which the alarm fires.
 
 A worker that is settling records writes its checkpoint as often as once a second.
 """
 _JOURNAL = "--journal redrive.journal"
-"""Without a journal, each resend repeats the accepted records of a message that it keeps."""
+"""The option that makes ``shardlane redrive`` record its progress. Without it, if an on-failure
+message is kept, each run resends the records that were already accepted."""
 _EXTEND_RETENTION = (
     "Increase the retention period now, and set the same period in the stream's definition, or a "
     "deployment can set it back and delete the backlog."
@@ -142,7 +145,10 @@ class _AlarmNames(Construct):
 
 @jsii.implements(IValidation)
 class _WarnWithoutActions:
-    """Runs once at the end of synthesis, so the app can still add its own actions."""
+    """Warns if no alarm of a group has an action.
+
+    It runs once at the end of synthesis, so the app can still add its own actions.
+    """
 
     def __init__(self, group: Construct, alarms: dict[str, cloudwatch.Alarm]) -> None:
         self._group, self._alarms = group, alarms
@@ -164,7 +170,10 @@ def _get_cfn_alarm(alarm: cloudwatch.Alarm) -> cloudwatch.CfnAlarm:
 
 
 def _counts_events(metric: cloudwatch.IMetric) -> bool:
-    """An alarm on a sum returns to OK when the events stop, even if their records were lost."""
+    """Returns whether the metric is a sum, or an expression that uses only sums.
+
+    An alarm on a sum returns to OK when the events stop, even if their records were lost.
+    """
     if isinstance(metric, cloudwatch.MathExpression):
         return all(map(_counts_events, metric.using_metrics.values()))
     return isinstance(metric, cloudwatch.Metric) and metric.statistic == "Sum"
@@ -173,8 +182,8 @@ def _counts_events(metric: cloudwatch.IMetric) -> bool:
 class AlarmGroup(Construct):
     """Alarms about one subject, each named ``<prefix><subject>-<what>``.
 
-    ``commands`` has the first command for each alarm that has a runbook. An alarm that an app adds
-    has neither.
+    ``commands`` maps each alarm that has a runbook to the command that an operator should run
+    first. An alarm that an app adds has no runbook or command.
     """
 
     def __init__(
@@ -269,9 +278,9 @@ class AlarmGroup(Construct):
         timeout_s: int = 0,
         age_limit: AgeLimit | None = None,
     ) -> None:
-        # Three values, because the first read of an idle shard can report one very large age. A
-        # shard whose calls hang reports one value per timeout, after the invocation has ended, so
-        # the window spans three invocations and the one that is still running.
+        # Require three late data points, because the first read of an idle shard can report one
+        # very large age. A shard whose calls hang reports one value per timeout, after the
+        # invocation has ended, so the window spans three invocations and the one still running.
         window = self._props.lag_window_min or max(
             LAG_WINDOW_MIN, math.ceil(4 * timeout_s / 60) + 1
         )
@@ -445,7 +454,7 @@ class ConsumerAlarms(AlarmGroup):
         )
 
     def _add_queue_alarm(self, queue: OnFailureQueue) -> None:
-        # The command names no function, because the queue can have messages of several.
+        # The command has no --function option, because several functions can share the queue.
         resend = in_region(f"shardlane redrive --from-sqs {queue.queue_arn} {_JOURNAL}")
         self.add(
             "on-failure-queue",
@@ -498,10 +507,10 @@ class ConsumerAlarms(AlarmGroup):
         )
 
     def _add_paused_alarm(self, pause: Pause) -> None:
-        """Adds the alarm that replaces ``dead`` during a pause, in any account.
+        """Adds the alarm that replaces ``dead`` during a pause, whichever account owns the stream.
 
-        A warm-up applies only to a new alarm. With another name here, a resume creates ``dead``
-        again, so that it does not fire on the empty minutes of the pause.
+        It has a different name so that resuming creates ``dead`` again. Only a new alarm gets a
+        warm-up period, which keeps it from firing on the minutes without data during the pause.
         """
         watched, hours = self._watched, self._props.retention_hours
         reads = watched.of_mapping("PolledEventCount", statistic="SampleCount")
@@ -535,8 +544,11 @@ class ConsumerAlarms(AlarmGroup):
         )
 
     def _add_fan_out_alarms_if_same_account(self, stream: str, consumer: str) -> None:
-        """Kinesis publishes its metrics to the stream's account. Elsewhere, ``dead`` would always
-        fire and the other alarms never would."""
+        """Adds the fan-out alarms if the stack is deployed to the stream's account.
+
+        Kinesis publishes its metrics to the stream's account. Elsewhere, ``dead`` would always fire
+        and the other alarms never would.
+        """
         owner, account = self._watched.stream_account, Stack.of(self).account
         names = ["behind", "subscribe"] if self._watched.pause else ["dead", "behind", "subscribe"]
         if self._is_in_stream_account():
@@ -556,8 +568,8 @@ class ConsumerAlarms(AlarmGroup):
 
     def _add_fan_out_alarms(self, stream: str, consumer: str) -> None:
         losing_ms = self._props.losing_after_ms
-        # PolledEventCount is not documented for an idle fan-out mapping. Subscriptions are counted
-        # whether or not records arrive.
+        # Detect a stopped mapping by its subscriptions, which are counted whether or not records
+        # arrive. PolledEventCount is not documented for an idle fan-out mapping.
         minutes = max(self._props.silent_after_min, 2 * LONGEST_SUBSCRIPTION_MIN)
         if self._watched.pause is None:
             self.silent(

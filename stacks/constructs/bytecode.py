@@ -23,7 +23,8 @@ def find_interpreter(runtime_name: str) -> str:
         return sys.executable
     problem = "is not on the PATH"
     if program := shutil.which(runtime_name):
-        # The shim of a version manager can exist without the version that it names.
+        # Ask the program for its version, because a version manager's shim can exist even if that
+        # version is not installed.
         result = _run_isolated(program, "-c", _IDENTIFY)
         tag, _, executable = result.stdout.strip().partition(" ")
         if tag == required_tag:
@@ -38,8 +39,9 @@ def find_interpreter(runtime_name: str) -> str:
 
 def compile_layer(folder: Path, interpreter: str) -> None:
     """Adds bytecode to the layer's ``python`` folder. The same sources give the same bytes."""
-    # The archive resets file times, so bytecode that is validated by time would be ignored.
-    # Unchecked bytecode would still run after a later layer has replaced its source.
+    # Validate the bytecode by its source's hash. The archive resets file times, so bytecode that is
+    # validated by time would be ignored. Unchecked bytecode would still run after a later layer has
+    # replaced its source.
     options = ["-q", "-f", "--invalidation-mode=checked-hash", "-d", "/opt/python"]
     result = _run_isolated(interpreter, "-m", "compileall", *options, str(folder))
     if result.returncode != 0:
@@ -47,9 +49,13 @@ def compile_layer(folder: Path, interpreter: str) -> None:
             f"{interpreter} could not compile the layer:\n{(result.stdout + result.stderr).strip()}"
         )
     for path in folder.rglob("*.pyc"):
-        path.chmod(0o644)  # Lambda reads the layer as another user, whatever the local umask is.
+        # Make the file readable despite the local umask, because Lambda runs as another user.
+        path.chmod(0o644)
 
 
 def _run_isolated(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Isolated mode ignores variables such as ``PYTHONOPTIMIZE`` and ``PYTHONPYCACHEPREFIX``."""
+    """Runs a Python interpreter in isolated mode and captures its output.
+
+    Isolated mode ignores variables such as ``PYTHONOPTIMIZE`` and ``PYTHONPYCACHEPREFIX``.
+    """
     return subprocess.run([program, "-I", *arguments], capture_output=True, text=True, check=False)

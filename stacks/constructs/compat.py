@@ -21,7 +21,8 @@ def _warn(old: str, new: str, stacklevel: int = 3) -> None:
 
 
 class SeparateGrants:
-    """The former grants of ``ParkingLot``. A consumer now both parks and redrives."""
+    """The deprecated grant methods of ``ParkingLot``. Both call ``grant``, because a consumer now
+    both parks and redrives."""
 
     grant: Callable[..., list[iam.Grant]]
 
@@ -35,14 +36,19 @@ class SeparateGrants:
 
 
 def accepts_topic(make_props: Callable[..., object]) -> Callable[[Init], Init]:
-    """Accepts ``StreamAlarms`` without ``props``, and keeps the alarm names of that call."""
+    """Returns a decorator that supports the deprecated call ``StreamAlarms(topic=...)``.
+
+    It builds the missing ``props`` with an empty name prefix, so the alarms keep their names.
+    """
 
     def decorate(init: Init) -> Init:
         @functools.wraps(init)
         def wrapper(*args: Any, **kwargs: Any) -> None:
             if "props" not in kwargs:
                 replacement = 'props=AlarmProps(topic=..., name_prefix="")'
-                _warn("StreamAlarms(topic=...)", replacement, stacklevel=4)  # jsii adds a frame
+                # Attribute the warning to the caller. jsii, the CDK's bridge to Node.js, adds a
+                # stack frame to each constructor call.
+                _warn("StreamAlarms(topic=...)", replacement, stacklevel=4)
                 kwargs["props"] = make_props(topic=kwargs.pop("topic", None), name_prefix="")
             init(*args, **kwargs)
 

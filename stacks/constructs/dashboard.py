@@ -37,7 +37,8 @@ class SectionedDashboard(Construct):
 
     def __init__(self, scope: Construct, construct_id: str, *, name: str) -> None:
         super().__init__(scope, construct_id)
-        # By default, a wide time range lengthens the period, which multiplies each sum per minute.
+        # Keep each graph's own period. By default, a wide time range lengthens the period, which
+        # inflates the sums that are labeled as per minute.
         self.dashboard = cloudwatch.Dashboard(
             self,
             "Dashboard",
@@ -46,7 +47,8 @@ class SectionedDashboard(Construct):
         )
 
     def _add_alarm_panel(self, alarms: Iterable[AlarmGroup]) -> None:
-        # A reference to a conditional alarm fails the deployment when its condition is false.
+        # Omit conditional alarms, because a reference to one fails the deployment when its
+        # condition is false.
         panel_alarms = [
             self._import_by_name_if_exported(alarm) if name == "dead" else alarm
             for group in alarms
@@ -62,11 +64,15 @@ class SectionedDashboard(Construct):
             )
 
     def _import_by_name_if_exported(self, alarm: cloudwatch.Alarm) -> cloudwatch.IAlarm:
-        """A pause renames the alarm, which fails while another stack imports its ARN."""
+        """Returns the alarm, or a reference by name if using it would require a stack export.
+
+        A pause renames the alarm, which fails while another stack imports its ARN.
+        """
         owner = top_level_stack(alarm)
         if owner is top_level_stack(self) or owner.environment != Stack.of(self).environment:
             return alarm
-        owner.export_value(alarm.alarm_arn)  # The dashboard of an earlier release imports it.
+        # Keep the export, because a dashboard that an earlier release deployed imports it.
+        owner.export_value(alarm.alarm_arn)
         name = cast(cloudwatch.CfnAlarm, alarm.node.default_child).alarm_name
         return cloudwatch.Alarm.from_alarm_name(self, alarm.node.addr, str(name))
 
@@ -138,7 +144,7 @@ class ConsumerDashboard(SectionedDashboard):
 def iterator_age_graph(
     consumers: Sequence[Watched], width: int = GRAPH_WIDTH
 ) -> cloudwatch.GraphWidget:
-    """Shows the maximum, which the alarms watch, and the average."""
+    """Returns a graph of the maximum and average iterator age. The alarms use the maximum."""
     lines = [
         watched.iterator_age().with_(label=f"{watched.consumer} {name.lower()}", statistic=name)
         for name in ("Maximum", "Average")
@@ -218,7 +224,10 @@ def failure_graphs(watched: Watched) -> list[cloudwatch.GraphWidget]:
 
 
 def queue_graphs(destination: sqs.IQueue | s3.IBucket) -> list[cloudwatch.GraphWidget]:
-    """Returns no graph for a bucket, because S3 counts objects only once a day."""
+    """Returns a graph of the on-failure queue's size and the age of its oldest message.
+
+    A bucket gets no graph, because S3 counts objects only once a day.
+    """
     if not hasattr(destination, "queue_name"):
         return []
     dimensions = {"QueueName": destination.queue_name}
@@ -274,8 +283,11 @@ def graph(
     width: int = GRAPH_WIDTH,
     minimum: float | None = 0,
 ) -> cloudwatch.GraphWidget:
-    """By default, three graphs fit side by side, and further graphs wrap. A ``minimum`` of None
-    fits the axis to the values, which can then be negative."""
+    """Returns a graph of the metrics on a left axis and an optional right axis.
+
+    By default, three graphs fit side by side, and further graphs wrap. A ``minimum`` of None fits
+    the axis to the values, which can then be negative.
+    """
     axis = cloudwatch.YAxisProps(min=minimum, show_units=False)
     return cloudwatch.GraphWidget(
         title=title,

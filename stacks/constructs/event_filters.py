@@ -40,7 +40,8 @@ def filter_warnings(patterns: Iterable[Any]) -> Iterator[tuple[str, str]]:
     """Yields the ID and the text of each warning about a mapping's resolved patterns."""
     fields: set[str] = set()
     for text in patterns:
-        # Nothing has validated the patterns of an adopted mapping, and they can contain tokens.
+        # Skip a pattern that cannot be parsed. An adopted mapping's patterns have not been
+        # validated, and they can contain unresolved CDK tokens.
         with suppress(TypeError, ValueError, AttributeError):
             fields.update(_iter_field_names(json.loads(text)))
     if other_fields := sorted(fields - {"data"}):

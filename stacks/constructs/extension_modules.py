@@ -8,13 +8,14 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-# A plain `.so` file is left out, because packages ship such libraries for several platforms.
+# Matches the file name of an extension module. A plain `.so` file is left out, because packages
+# ship such libraries for several platforms.
 _EXTENSION = re.compile(
     r"(?P<module>.+?)\.(?:"
     r"cpython-3(?P<minor>\d+[a-z]*)-(?P<platform>[\w-]+)\.so|abi3\.so|(?:cp3[\w-]+\.)?pyd)"
 )
 _VERSION_FOLDER = re.compile(r"lib/python3\.\d+/site-packages/")
-"""A layer can have one such folder for each version of Python."""
+"""Matches a layer's package folder for one version of Python. A layer can have several."""
 _HEADER_BYTES = 20
 _ELF_MAGIC = b"\x7fELF"
 _ELF_MACHINES = {b"\x3e\x00": "x86_64", b"\xb7\x00": "arm64"}
@@ -22,8 +23,9 @@ _MACH_O_MAGICS = (b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe")
 
 
 def foreign_modules(assets: Iterable[Path], runtime: str, architecture: str) -> dict[str, str]:
-    """Maps a file of each module that has no usable build to what that file was built for.
+    """Finds the compiled modules that have no build for this runtime and architecture.
 
+    The result maps one file of each module to the platform or Python that it was built for.
     ``assets`` are the folders or ZIP files of a function's code and layers.
     """
     builds: dict[str, dict[str, str]] = defaultdict(dict)

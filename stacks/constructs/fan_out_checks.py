@@ -45,14 +45,20 @@ class SharedStreamConsumerCheck:
 
 
 def _is_enabled(mapping: lambda_.CfnEventSourceMapping) -> bool:
-    """Returns ``False`` also if a parameter or a condition decides that at deployment."""
+    """Returns whether the mapping is known to be enabled.
+
+    The result is ``False`` if a parameter or a condition decides that at deployment.
+    """
     return mapping.enabled in (None, True) and mapping.cfn_options.condition is None
 
 
 def _have_same_source(
     first: lambda_.CfnEventSourceMapping, second: lambda_.CfnEventSourceMapping
 ) -> bool:
-    """Resolves the ARNs only within one stack, because two stacks can use the same logical ID."""
+    """Returns whether two mappings have the same event source ARN.
+
+    The ARNs are resolved only within one stack, because two stacks can use the same logical ID.
+    """
     stack = Stack.of(first)
     if stack.node.path != Stack.of(second).node.path:
         return first.event_source_arn == second.event_source_arn

@@ -22,13 +22,19 @@ TIMEOUTS_PER_HANG = 2
 """The invocations that time out before a hung record goes to the failure policy."""
 DEFAULT_TIMEOUT_S, DEFAULT_MEMORY_MB = 3, 128
 MIN_TIMEOUT_TIMES_MEMORY = 30 * 128
-"""In seconds times MB. Lambda allocates CPU in proportion to memory."""
+"""The product of timeout (seconds) and memory (MB) below which synthesis warns. Memory counts
+because Lambda allocates CPU in proportion to it."""
 MAX_RECORD_KIB = 4_500
-"""A larger record exceeds Lambda's 6 MB event once it is base64 encoded."""
+"""The largest record that Lambda can receive. A larger one exceeds the 6 MB event limit once it is
+base64 encoded."""
 
 
 def check_target(stack: Stack, function: lambda_.IFunction) -> None:
-    """Rejects an import whose name, used by the mapping, and ARN, used by redrives, disagree."""
+    """Raises ``ValueError`` if the function is in another account, or was imported with a qualifier
+    that is in its ARN but not in its name.
+
+    The mapping uses the name and redrives use the ARN, so they would invoke different versions.
+    """
     qualifier = function.function_arn.partition(":function:")[2].partition(":")[2]
     if qualifier not in ("", "$LATEST") and ":" not in function.function_name:
         raise ValueError(

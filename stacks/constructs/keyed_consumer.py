@@ -206,7 +206,8 @@ class KeyedConsumer(Construct):
             *self.source.grant_read(function),
             *self.part.lot.grant(function),
         ):
-            # The CDK cannot depend on a key policy. The other grants wait for the role's policy.
+            # Skip a grant that changes a KMS key policy, because the CDK cannot depend on one. The
+            # other grants already make the mapping wait for the role's policy.
             if not _changes_key_policy(grant):
                 grant.apply_before(self.mapping)
 
@@ -218,7 +219,8 @@ class KeyedConsumer(Construct):
         *,
         paused: bool,
     ) -> None:
-        """Adds this consumer to those of the function, which together decide its variables."""
+        """Registers this consumer with the function and updates its environment variables, whose
+        values depend on all of the function's consumers."""
         sets_variables, limit = isinstance(function, lambda_.Function), self._max_parked_keys
         self._shared.add(
             Member(self, self.part, self.props, alarms, sets_variables, schedule, paused, limit)
@@ -261,7 +263,11 @@ class KeyedConsumer(Construct):
         )
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
-        """An additional stream gets its own alarm names, and does not repeat identical alarms."""
+        """Creates the consumer's alarms.
+
+        If the function already reads another stream, the new alarms get distinct names, and those
+        that would be identical are not repeated.
+        """
         earlier_props = self._shared.alarms_named_like(Stack.of(self), self.part, props)
         if earlier_props:
             self.name += "-" + re.sub(r"[^A-Za-z0-9_-]", "_", self.node.id)
@@ -279,8 +285,11 @@ def _check_arguments(every_min: int, paused: bool | None, max_parked_keys: int |
 
 
 def _changes_key_policy(grant: iam.Grant) -> bool:
-    """For a key in another account, the CDK lists the key policy's statement among those of the
-    principal. Only a statement of a resource policy names a principal."""
+    """Returns whether the grant adds a statement to a KMS key policy.
+
+    For a key in another account, the CDK lists the key policy's statement among those of the
+    principal. Only a statement of a resource policy names a principal.
+    """
     statements = (*grant.resource_statements, *grant.principal_statements)
     return any(
         statement.has_principal and "kms:Decrypt" in statement.actions for statement in statements
@@ -288,16 +297,20 @@ def _changes_key_policy(grant: iam.Grant) -> bool:
 
 
 def _set_state(resource: lambda_.CfnEventSourceMapping, paused: bool | None) -> None:
-    """An update without ``Enabled`` keeps the mapping's state. Resuming must therefore set it, and
-    the default must not, which would enable a mapping that an operator has disabled."""
+    """Disables or enables the mapping, or leaves its state unchanged if ``paused`` is ``None``.
+
+    An update without ``Enabled`` keeps the mapping's state. Resuming must therefore set it, and the
+    default must not, which would enable a mapping that an operator has disabled.
+    """
     if paused:
         resource.enabled = False
-    elif paused is not None and resource.enabled is None:  # An adopted mapping can have its own.
+    elif paused is not None and resource.enabled is None:
+        # Enable the mapping only if an adopted event source has not set `enabled` itself.
         resource.enabled = True
 
 
 def _get_filter_patterns(resource: lambda_.CfnEventSourceMapping) -> list[object]:
-    """Includes the patterns that an adopted mapping keeps."""
+    """Returns the mapping's filter patterns, including those of an adopted event source."""
     criteria = Stack.of(resource).resolve(resource.filter_criteria) or {}
     return [
         event_filter.get("pattern")

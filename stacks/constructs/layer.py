@@ -94,9 +94,11 @@ class ShardlaneLayer(lambda_.LayerVersion):
 
 
 def _shardlane_files() -> Files:
-    """Uses the import path because an editable installation does not list its source files.
+    """Returns the source files and the license of the shardlane package.
 
-    The package has its own copy of the license, because a clone has no installation metadata.
+    They are found on the import path, because an editable installation does not list its source
+    files. The package has its own copy of the license, because a clone has no installation
+    metadata.
     """
     spec = find_spec("shardlane")
     if spec is None or spec.origin is None:
@@ -130,7 +132,10 @@ def _distribution_files(name: str) -> Files:
 
 
 def _is_portable(path: Path) -> bool:
-    """Excludes scripts, bytecode and installer records, which differ between machines."""
+    """Returns whether an installed file belongs in the layer.
+
+    Scripts, bytecode and installer records do not, because they differ between machines.
+    """
     return (
         not path.is_absolute()
         and path.parts[0] not in ("..", "bin")
@@ -152,11 +157,15 @@ def _copy(files: Files, target: Path) -> None:
         path = target / relative
         path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source, path)
-        path.chmod(0o644)  # Lambda reads the layer as another user, whatever the local umask is.
+        # Make the file readable despite the local umask, because Lambda runs as another user.
+        path.chmod(0o644)
 
 
 def _released_runtimes() -> list[lambda_.Runtime]:
-    """The template lists only these, because Lambda rejects a runtime that it does not know."""
+    """Returns the supported Python runtimes for which the CDK has a constant.
+
+    The template lists only these, because Lambda rejects a runtime that it does not know.
+    """
     names = (name for name in dir(lambda_.Runtime) if re.fullmatch(r"PYTHON_3_\d+", name))
     return _select_supported_runtimes(getattr(lambda_.Runtime, name) for name in names)
 

@@ -15,19 +15,24 @@ from .validation import Validated
 ENDLESS_AGE_S = -1
 MAX_AGE_S = 604_800
 MAX_TIMESTAMP_S = 99_999_999_999
-"""Every time since 1974 exceeds this if it is given in milliseconds."""
+"""The latest starting timestamp that is accepted. It catches a value in milliseconds, which exceeds
+it for any time since 1974."""
 PARK_RETRIES = 2_000
-"""Consecutive retries without progress. A simulated six-hour outage uses about 1,350."""
+"""The default limit on consecutive retries without progress under ``park``. A simulated six-hour
+outage uses about 1,350."""
 MIN_RECOMMENDED_PARK_RETRIES = 250
-"""Enough for a simulated one-hour outage."""
+"""The retry limit below which synthesis warns under ``park``. It is enough for a simulated one-hour
+outage."""
 RETRY_ADVICE = (
     f"Use at least {MIN_RECOMMENDED_PARK_RETRIES}, which last about an hour in the local "
     "simulation. AWS does not document the delay between retries, so they can run out sooner."
 )
 MIN_PARK_RETRIES = 100
-"""With fewer, a simulated outage of about 25 minutes discards records."""
+"""The lowest retry limit that ``park`` accepts. With fewer retries, a simulated outage of about 25
+minutes discards records."""
 BOUNDED_RETRIES = 10
-"""Enough for a shard to advance after timeouts."""
+"""The default retry limit under ``stop`` and ``drop``. It is enough for a shard to advance after
+timeouts."""
 BOUNDED_AGE_S = 3_600
 
 
@@ -44,7 +49,10 @@ class Policy(StrEnum):
 
 
 class MappingSettings(Validated):
-    """The ranges are those of Lambda's CreateEventSourceMapping API."""
+    """The settings of an event source mapping.
+
+    The ranges are those of Lambda's CreateEventSourceMapping API.
+    """
 
     batch_size: Annotated[int, Field(ge=1, le=10_000)] = 100
     batching_window_s: Annotated[int, Field(ge=0, le=300)] = 0

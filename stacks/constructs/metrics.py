@@ -15,7 +15,8 @@ from .on_failure import OnFailureQueue
 from .pause import Pause
 
 PERIOD = Duration.minutes(1)
-"""Lambda and Kinesis publish one value per minute. A longer period would hide peaks."""
+"""The period of every metric. Lambda and Kinesis publish one value per minute, and a longer period
+would hide peaks."""
 OWN_NAMESPACE = "Shardlane"
 """The namespace of the metrics that ``KeyedBatchProcessor`` and the worker publish."""
 
@@ -28,8 +29,11 @@ def metric(
     label: str | None = None,
     statistic: str = "Sum",
 ) -> cloudwatch.Metric:
-    """``label`` names the line in a graph. Omit it for an alarm, because the CDK would then
-    synthesize a metric query instead of a metric name with dimensions."""
+    """Returns a CloudWatch metric with a period of one minute.
+
+    ``label`` names the line in a graph. Omit it for an alarm, because the CDK would then synthesize
+    a metric query instead of a metric name with dimensions.
+    """
     return cloudwatch.Metric(
         namespace=namespace,
         metric_name=name,
@@ -169,7 +173,10 @@ class Watched:
 
     @property
     def _unqualified_name(self) -> str:
-        """The CDK names an alias ``function:live``, but metrics use the function's name alone."""
+        """The function's name without an alias or version.
+
+        The CDK names an alias ``function:live``, but metrics use the function's name alone.
+        """
         return self.function_name.partition(":")[0]
 
     def of_mapping(

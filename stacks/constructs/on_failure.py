@@ -100,7 +100,10 @@ class OnFailureBucket(PrivateBucket):
 def grant_delivery(
     destination: sqs.IQueue | s3.IBucket, function: iam.IGrantable
 ) -> list[iam.Grant]:
-    """Grants only what Lambda needs (Lambda Developer Guide, "Retaining discarded batches")."""
+    """Lets the function's role write discarded batches to the on-failure destination.
+
+    Grants only what Lambda needs (Lambda Developer Guide, "Retaining discarded batches").
+    """
     if hasattr(destination, "queue_arn"):
         queue = cast(sqs.IQueue, destination)
         grants = [queue.grant(function, "sqs:SendMessage")]

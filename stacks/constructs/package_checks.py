@@ -88,8 +88,11 @@ class BytecodeCheck:
 
 
 def _size_error(function: lambda_.CfnFunction, assets: list[Path]) -> str | None:
-    """Counts only the assets in the cloud assembly. If the CDK skips bundling or staging, an asset
-    is its source folder, which can contain files that are never deployed."""
+    """Returns an error message if the function and its layers exceed Lambda's size limit.
+
+    Counts only the assets in the cloud assembly. If the CDK skips bundling or staging, an asset is
+    its source folder, which can contain files that are never deployed.
+    """
     outdir = Path(cast(Stage, Stage.of(function)).asset_outdir).resolve()
     staged_assets = {asset for asset in assets if asset.resolve().is_relative_to(outdir)}
     sizes = sum(map(package_sizes, staged_assets), Counter[str]())

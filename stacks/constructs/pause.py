@@ -14,14 +14,18 @@ MAX_WINDOW_HOURS = 168
 class Pause:
     max_record_age_s: int | None
     retention_hours: int | None
-    """``None`` if the app does not define the stream."""
+    """The stream's retention period, or ``None`` if the app does not define the stream."""
 
     def limit_s(self, assumed_retention_hours: int) -> int:
         retention_s = (self.retention_hours or assumed_retention_hours) * 3_600
         return min(retention_s, self.max_record_age_s or retention_s)
 
     def alarm_after_min(self, assumed_retention_hours: int) -> int:
-        """Half of the limit, rounded down to a window that CloudWatch can evaluate."""
+        """Returns the minutes after which a pause fires its alarm.
+
+        This is half of the time until records are lost, rounded down to a window that CloudWatch
+        can evaluate.
+        """
         minutes = max(1, self.limit_s(assumed_retention_hours) // 120)
         return minutes if minutes <= MAX_WINDOW_MIN else 60 * min(minutes // 60, MAX_WINDOW_HOURS)
 

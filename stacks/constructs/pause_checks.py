@@ -15,8 +15,11 @@ from constructs import IConstruct, IValidation
 
 @jsii.implements(IValidation)
 class DeadAlarmCheck:
-    """An export cannot change while a stack imports it, and CloudWatch does not delete an alarm
-    that a composite alarm uses. A validation runs after the CDK has resolved such references."""
+    """Warns if another stack, an export or a composite alarm refers to the ``dead`` alarm.
+
+    An export cannot change while a stack imports it, and CloudWatch does not delete an alarm that a
+    composite alarm uses. A validation runs after the CDK has resolved such references.
+    """
 
     def __init__(self, alarm: cloudwatch.Alarm) -> None:
         self._alarm = alarm
@@ -45,7 +48,11 @@ class DeadAlarmCheck:
                 yield f"the export {child.node.path}"
 
     def _is_imported_by(self, stack: Stack) -> bool:
-        """A weak reference is not an import, so it does not prevent the alarm's replacement."""
+        """Returns whether ``stack`` imports the alarm's name or ARN from another stack.
+
+        A weak reference (``Fn::GetStackOutput``) is not an import, so it does not prevent the
+        alarm's replacement.
+        """
         top_stack = top_level_stack(stack)
         return top_stack is not top_level_stack(self._alarm) and any(
             "Fn::GetStackOutput" not in _resolve_to_json(top_stack, reference)
@@ -53,7 +60,10 @@ class DeadAlarmCheck:
         )
 
     def _references_in(self, stack: Stack) -> list[str]:
-        """A reference that another stack does not use resolves as it does in the alarm's stack."""
+        """Returns the references to the alarm that ``stack`` uses, or all for its own stack.
+
+        A reference that another stack does not use resolves as it does in the alarm's stack.
+        """
         alarm_stack = Stack.of(self._alarm)
         return [
             reference
@@ -69,7 +79,10 @@ class DeadAlarmCheck:
         return bool(re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", rule))
 
     def _is_exported_by(self, output: CfnOutput) -> bool:
-        """The CDK's own exports matter only if a stack imports them."""
+        """Returns whether ``output`` is an export of the alarm that the app itself defines.
+
+        The CDK's own exports matter only if a stack imports them.
+        """
         is_generated = cast(IConstruct, output.node.scope).node.id == "Exports"
         return (
             bool(output.export_name)

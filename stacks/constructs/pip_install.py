@@ -28,7 +28,8 @@ PLATFORM_ARGUMENTS = (
 INSTALL_ARGUMENTS = ("install", "--require-hashes", "--no-compile", "--quiet", *PLATFORM_ARGUMENTS)
 
 COMPILED_SUFFIXES = frozenset({".so", ".pyd", ".dylib"})
-# These files describe one installation. The license and the package metadata are kept.
+# The files that are left out of a layer, because they describe one installation. The license and
+# the package metadata are kept.
 INSTALLER_NOTES = frozenset({"RECORD", "INSTALLER", "REQUESTED", "direct_url.json"})
 
 
@@ -93,13 +94,16 @@ class PipBundle:
     """Installs a requirements file during synthesis, as a local bundling step of the CDK."""
 
     def __init__(self, requirements: Path, interpreter: str | None = None) -> None:
-        """With ``interpreter``, the result includes its bytecode."""
+        """If ``interpreter`` is given, that Python also compiles the packages to bytecode."""
         self._requirements = requirements
         self._interpreter = interpreter
 
     def try_bundle(self, output_dir: str, _options: Any = None, **_more: Any) -> bool:
-        """Returns ``True`` or raises ``BundleError``. Returning ``False`` would make the CDK fall
-        back to Docker and hide pip's error."""
+        """Installs the packages into the ``python`` folder of ``output_dir``.
+
+        Returns ``True`` or raises ``BundleError``. Returning ``False`` would make the CDK fall back
+        to Docker and hide pip's error.
+        """
         target = Path(output_dir) / "python"
         install(self._requirements, target)
         clean(target)

@@ -16,7 +16,10 @@ MAX_EVENT_AGE_S = 60
 
 
 class RedriveSchedule(events.Rule):
-    """A failed run is not retried, because the next scheduled run does the same work."""
+    """A rule that invokes the function at a fixed interval to redrive its parked keys.
+
+    A failed run is not retried, because the next scheduled run does the same work.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,8 @@ class RedriveSchedule(events.Rule):
                 )
             ],
         )
-        # The CDK omits the permission if it cannot tell that an import is in the stack's account.
+        # Add the invoke permission if the CDK omitted it. That happens when it cannot tell that an
+        # imported function is in the stack's account.
         if not any(isinstance(child, lambda_.CfnPermission) for child in self.node.children):
             lambda_.CfnPermission(
                 self,
@@ -60,7 +64,10 @@ class RedriveSchedule(events.Rule):
 
 @jsii.implements(IAspect)
 class _NoAsyncRetries:
-    """Runs at synthesis, so the app can still call ``configure_async_invoke`` itself."""
+    """Turns off retries of asynchronous invocations, unless the app has configured them.
+
+    It runs at synthesis, so the app can still call ``configure_async_invoke`` itself.
+    """
 
     def __init__(self, function: lambda_.IFunction) -> None:
         self._function = function

@@ -16,7 +16,10 @@ MAX_RETENTION_HOURS = 8_760
 
 
 def in_region(command: str) -> str:
-    """The reader's default Region need not be the alarm's."""
+    """Returns the command in backticks, with a ``--region`` option for the stack's Region.
+
+    The operator's default Region can differ from the alarm's.
+    """
     return f"`{command} --region {Aws.REGION}`"
 
 
@@ -36,7 +39,8 @@ def consumer_commands(watched: Watched, retention_hours: int) -> dict[str, str]:
             "shardlane stuck",
         ),
         **dict.fromkeys(("parked", "parked-age", "resting"), list_parked),
-        # Only `stop` and `drop` limit the age. Their lot is usually empty, and `stuck` counts it.
+        # An age limit means that the policy is `stop` or `drop`, whose parking lot is usually
+        # empty. Suggest `shardlane stuck` then, which also counts the parked keys.
         "table-throttling": "shardlane stuck" if watched.max_record_age_s else list_parked,
         **dict.fromkeys(
             ("dead", "paused", "dropped", "destination"),
@@ -85,7 +89,7 @@ def _extend_deadline_command(watched: Watched, retention_hours: int) -> str:
 
 
 def _increase_retention_command(stream_name: str, retention_hours: int) -> str:
-    """Adds six days, which makes a week of the default retention period."""
+    """Returns the command that adds six days of retention, so the default becomes one week."""
     hours = min(retention_hours + 144, MAX_RETENTION_HOURS)
     return (
         f"aws kinesis increase-stream-retention-period --stream-name {stream_name} "

@@ -58,12 +58,13 @@ class SharedFunction(Construct):
 
     @property
     def redrive_batch_size(self) -> int:
-        """A redrive can deliver records of any of the streams, so the smallest size applies."""
+        """The smallest batch size of the function's consumers, because a redrive can deliver
+        records from any of their streams."""
         return min(member.props.batch_size for member in self.members)
 
     @property
     def max_parked_keys(self) -> int | None:
-        """The function has one lot, so the lowest limit applies."""
+        """The lowest limit on parked keys among the consumers, because they share one lot."""
         limits = (member.max_parked_keys for member in self.members)
         return min((limit for limit in limits if limit is not None), default=None)
 
@@ -82,7 +83,10 @@ class SharedFunction(Construct):
 
 @jsii.implements(IAspect)
 class _OverrideWarnings:
-    """Runs at synthesis, when the last consumer is known."""
+    """Warns if the consumers of one function have different parking lots or failure policies.
+
+    It runs at synthesis, when the last consumer is known.
+    """
 
     def __init__(self, members: list[Member]) -> None:
         self._members = members
@@ -115,7 +119,10 @@ def _warn_if_overridden(member: Member, last: Member) -> None:
 
 
 def _warn_if_different(member: Member, other: Member) -> None:
-    """Names both settings, because the construct cannot read which of them the app has set."""
+    """Warns if two consumers of one function have different parking lots or failure policies.
+
+    The warning names both values, because the construct cannot read which one the app has set.
+    """
     warn = Annotations.of(member.construct).add_warning_v2
     cause = f"{other.construct.node.path} invokes the same function or one of its aliases"
     if member.part.environment != other.part.environment:

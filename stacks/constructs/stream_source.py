@@ -19,7 +19,8 @@ READ_STREAM = [
     "kinesis:ListShards",
     "kinesis:ListStreams",
 ]
-# These need the consumer's ARN. Stream.grant_read puts them on the stream, with no effect.
+# These actions must be granted on the stream consumer's ARN. Stream.grant_read grants them on the
+# stream, where they have no effect.
 READ_CONSUMER = ["kinesis:DescribeStreamConsumer", "kinesis:SubscribeToShard"]
 
 

@@ -17,7 +17,10 @@ from pydantic.fields import FieldInfo
 
 
 class Validated(BaseModel):
-    """The base of all settings. A field with a pattern states it in words as its description."""
+    """The base class of all settings.
+
+    A field with a pattern explains it in its description, which error messages then show.
+    """
 
     # In Python, JSON's true is an int. Without `strict` it would be accepted as the number 1.
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, regex_engine="python-re")

@@ -22,7 +22,7 @@ class Wheel(NamedTuple):
     name: str
     version: str
     glibc_minor: int
-    """The package was built for glibc 2.N or later. It is 0 if every runtime qualifies."""
+    """The N of the oldest glibc 2.N that the package supports, or 0 if any runtime's will do."""
 
 
 def installed_wheels(asset: Path, runtime: str) -> Iterator[Wheel]:

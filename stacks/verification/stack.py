@@ -36,7 +36,9 @@ DESTROY = RemovalPolicy.DESTROY
 
 
 class VerificationStack(Stack):
-    """A consumer's function, log group, lot, alarms and dashboard are named ``<name>-<label>``.
+    """The temporary stack with the stream and the consumers that ``shardlane-lab verify`` tests.
+
+    A consumer's function, log group, lot, alarms and dashboard are named ``<name>-<label>``.
 
     Args:
         name: The unique name of the stack, and the folder of its assets in the bootstrap bucket.
@@ -58,7 +60,8 @@ class VerificationStack(Stack):
             app,
             name,
             env=Environment(account=account, region=region),
-            # Other stacks can use identical assets, so only copies in this folder can be deleted.
+            # Upload the assets to their own folder so that they can be deleted safely. Other stacks
+            # can use identical assets.
             synthesizer=DefaultStackSynthesizer(qualifier=qualifier, bucket_prefix=f"{name}/"),
             description="Temporary stack of shardlane-lab verify. It is safe to delete.",
         )
