@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from shardlane_lab.aws.asset_files import asset_files
+
 _CODE_SUFFIXES = (".py", ".ts")
 _GENERATED_FOLDERS = ("node_modules", "__pycache__")
 _GENERATED_MARKERS = {"pyvenv.cfg", "cdk.out"}
@@ -26,7 +28,7 @@ def edited_source(assembly: Path, assets: Iterable[Path]) -> Path | None:
     if app is None:
         return None
     synthesized_ns = (assembly / "manifest.json").stat().st_mtime_ns
-    deployed = {"cdk.json", *(path.name for asset in assets for path in asset.rglob("*"))}
+    deployed = {"cdk.json", *(path.name for asset in assets for path in asset_files(asset))}
     for path in _files(app, assembly.resolve()):
         is_test = path.name.startswith("test_") or path.name == "conftest.py"
         if not is_test and (path.name in deployed or path.suffix in _CODE_SUFFIXES):

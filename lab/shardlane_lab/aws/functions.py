@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from shardlane_lab.aws.asset_files import asset_files
 from shardlane_lab.aws.sandbox import (
     FunctionConfig,
     InvokeResult,
@@ -34,11 +35,9 @@ Fingerprint = frozenset[tuple[Path, int, int]]
 
 
 def fingerprint(folder: Path) -> Fingerprint:
-    """Returns the path, modification time and size of each file in ``folder``, except bytecode."""
+    """Returns the path, modification time and size of each source file in ``folder``."""
     found = set()
-    for path in folder.rglob("*"):
-        if "__pycache__" in path.parts or not path.is_file():
-            continue
+    for path in asset_files(folder):
         try:
             status = path.stat()
         except FileNotFoundError:  # An editor's temporary file has disappeared.

@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
+from shardlane_lab.aws.asset_files import asset_files
+
 _EXTENSION = re.compile(r"(.+?)(\.cpython-[\w-]+\.so|\.abi3\.so|(?:\.cp3[\w-]+)?\.pyd)")
 
 
@@ -26,9 +28,9 @@ def unloadable_modules(folders: Iterable[Path]) -> list[str]:
     """Names a file of each extension module in ``folders`` that has no build for this Python."""
     builds: dict[str, dict[str, bool]] = defaultdict(dict)
     for folder in folders:
-        for path in folder.rglob("*"):
+        for path in asset_files(folder):
             name = path.relative_to(folder).as_posix()
-            if (found := _EXTENSION.fullmatch(name)) and path.is_file():
+            if found := _EXTENSION.fullmatch(name):
                 # The name of an abi3 module does not include its platform.
                 builds[found[1]][name] = found[2] in EXTENSION_SUFFIXES and (
                     found[2] != ".abi3.so" or _machine(path) == _machine(Path(sys.executable))

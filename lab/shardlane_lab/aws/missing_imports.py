@@ -1,9 +1,9 @@
 """Finds the imports of a function that would fail on AWS.
 
-A local function can import any package that is installed next to the lab. On AWS it has only its
-code, its layers and the runtime. This module follows the import statements from the handler without
-running them. In libraries, only unconditional top-level imports count, because the others are
-usually optional.
+On AWS, a function has only its code, its layers and the runtime. This module follows the import
+statements from the handler without running them, so it also finds those that a local run does not
+reach. In libraries, only unconditional top-level imports count, because the others are usually
+optional.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RUNTIME_PACKAGES = frozenset(
 
 def missing_imports(function: FunctionConfig) -> dict[str, str]:
     """Maps each package that is not deployed with ``function`` to a ``file:line`` importing it."""
-    roots = _search_path(function)
+    roots = search_path(function)
     vendored = _installed_files(function.code_folder)
     missing: dict[str, str] = {}
     seen: set[str] = set()
@@ -51,7 +51,7 @@ def missing_imports(function: FunctionConfig) -> dict[str, str]:
 
 def packaged_powertools(function: FunctionConfig) -> str | None:
     """Returns the version of Powertools that the function's own copy of shardlane would import."""
-    roots = _search_path(function)
+    roots = search_path(function)
     source = _source("aws_lambda_powertools.shared.version", roots)
     if source is None or _source("shardlane", roots) is None:
         return None
@@ -60,7 +60,8 @@ def packaged_powertools(function: FunctionConfig) -> str | None:
     return found[1] if found else None
 
 
-def _search_path(function: FunctionConfig) -> list[Path]:
+def search_path(function: FunctionConfig) -> list[Path]:
+    """Returns the deployed folders in which Lambda looks for a module, in order."""
     roots = [function.code_folder]
     for layer in reversed(function.layer_folders):
         roots += [*layer.glob("python/lib/python*/site-packages"), layer / "python"]

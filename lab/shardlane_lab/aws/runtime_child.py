@@ -1,4 +1,5 @@
 """The entry point of a sandbox process, which is started as ``… runtime_child HANDLER``.
+Two more arguments can list the lab's modules and distributions that the handler may use.
 
 It runs the real runtime client (``awslambdaric``), while a thread watches standard input. The
 kernel closes that however the lab ends, so a killed lab leaves no sandbox behind, even if a handler
@@ -35,6 +36,11 @@ def main() -> None:
         from shardlane_lab.aws.runtime_calls import RuntimeCalls
 
         lambda_runtime_client.runtime_client = RuntimeCalls(os.environ["AWS_LAMBDA_RUNTIME_API"])
+    if visible := sys.argv[2:]:
+        from shardlane_lab.aws.import_filter import ImportFilter
+
+        del sys.argv[2:]
+        ImportFilter(*(names.split(",") for names in visible)).install()
     run(["awslambdaric", sys.argv[1]])
 
 

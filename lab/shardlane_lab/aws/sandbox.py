@@ -18,10 +18,10 @@ import sys
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from shardlane_lab.aws.local_python import local_runtime
 from shardlane_lab.errors import LabError
@@ -43,6 +43,14 @@ _JSON = {"Content-Type": "application/json"}
 """Every response needs this header, or the runtime client crashes with a segmentation fault."""
 _KEPT = ("PATH", "SYSTEMROOT", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
 """The inherited variables, which the interpreter may need in order to start."""
+_IMPORT_FAILURE = re.compile(
+    r"No module named|(?:Import|ImportModule|ModuleNotFound|PackageNotFound)Error"
+)
+_PACKAGE_HINT = (
+    "hint: As on AWS, the function can import only its code, its layers and the Lambda runtime's "
+    "packages. Add a missing package to its code or to a layer. In the shardlane app, list it in "
+    "the function's requirements.txt (docs/getting-started/own-consumer.md#add-packages)."
+)
 
 
 def function_arn(name: str, region: str = LOCAL_REGION, account: str = LOCAL_ACCOUNT) -> str:
@@ -51,6 +59,13 @@ def function_arn(name: str, region: str = LOCAL_REGION, account: str = LOCAL_ACC
 
 def role_arn(name: str) -> str:
     return f"arn:aws:iam::{LOCAL_ACCOUNT}:role/{name}"
+
+
+class VisiblePackages(NamedTuple):
+    """The names of the lab's top-level modules and distributions that a function can use."""
+
+    modules: Sequence[str]
+    distributions: Sequence[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +81,8 @@ class FunctionConfig:
     """The layers in template order. A later layer overrides an earlier one."""
     missing_layers: tuple[str, ...] = ()
     """The layers that have no local folder, such as one that the app refers to by its ARN."""
+    visible_packages: VisiblePackages | None = None
+    """``None`` lets the function import every package of the lab's environment."""
     environment: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float = 3.0
     memory_mb: int = 128
@@ -185,6 +202,7 @@ class Sandbox:
         self._logs: LogPipe | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._killed = False
+        self._needs_package_hint = config.visible_packages is not None
         self._unusable = False
         self.stale = False
         """The execution environment is retired, for example because its code was edited."""
@@ -213,6 +231,7 @@ class Sandbox:
                 "-m",
                 f"{__package__}.runtime_child",
                 self._config.handler,
+                *(",".join(names) for names in self._config.visible_packages or ()),
                 # With -m, the working directory comes first on the import path.
                 cwd=self._config.code_folder,
                 env={"TMPDIR": str(self.temp_folder)} | environment,
@@ -351,6 +370,9 @@ class Sandbox:
     def _write(self, line: str) -> None:
         self._lines.append(line)
         self._on_line(line)
+        if self._needs_package_hint and _IMPORT_FAILURE.search(line):
+            self._needs_package_hint = False
+            self._write(_PACKAGE_HINT)
 
     def _reported(self, result: InvokeResult) -> InvokeResult:
         """Writes the END and REPORT lines, and adds the memory use and the log to the result."""

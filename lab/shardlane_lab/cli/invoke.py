@@ -88,6 +88,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
     from shardlane_lab.aws.function_lookup import find_function
     from shardlane_lab.aws.local_packages import with_local_packages
     from shardlane_lab.aws.template import read_supported
+    from shardlane_lab.aws.visible_packages import hide_undeployed_packages
     from shardlane_lab.cli.local_warnings import report, report_skipped_dependencies
 
     # The file is checked before synthesis, which is slow.
@@ -108,7 +109,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
     if given.print_event and isinstance(content, bytes):
         print(json.dumps(event_of(content, given.key, stream, time.time() * 1000)))
         return 0
-    function = with_local_packages(function, folder)
+    function = hide_undeployed_packages(with_local_packages(function, folder))
     report([function], given.assembly, given.context or ())
     report_skipped_dependencies(deployed)
 

@@ -192,6 +192,7 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
 def execute_up(given: argparse.Namespace) -> int:
     from shardlane_lab.aws.local_packages import with_local_packages
     from shardlane_lab.aws.template import read_supported
+    from shardlane_lab.aws.visible_packages import hide_undeployed_packages
     from shardlane_lab.cli.local_warnings import report, report_skipped
 
     if given.watch and given.assembly is not None:
@@ -201,6 +202,7 @@ def execute_up(given: argparse.Namespace) -> int:
     assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
     deployed = skip_invalid_filters(read_supported(assembly, variables=given.variables))
     functions = (with_local_packages(function, assembly) for function in deployed.functions)
+    functions = (hide_undeployed_packages(function, watch=given.watch) for function in functions)
     deployed = replace(deployed, functions=tuple(functions))
     report(deployed.functions, given.assembly, given.context or ())
     report_skipped(deployed, assembly)

@@ -7,7 +7,9 @@ import os
 from pathlib import Path
 
 from shardlane_lab.aws.functions import LocalFunction, fingerprint
+from shardlane_lab.aws.local_python import unloadable_modules
 from tests.lab.aws.sandbox_handlers import SandboxedHandler
+from tests.support.binaries import write_files
 
 
 def answering(value: int) -> str:
@@ -28,6 +30,13 @@ def test_fingerprint_changes_with_source_files_but_not_with_bytecode(tmp_path: P
     seen.append(fingerprint(tmp_path))
     file.unlink()
     assert len({*seen, fingerprint(tmp_path)}) == 4
+
+
+def test_a_virtual_environment_in_the_source_folder_is_ignored(tmp_path: Path) -> None:
+    folder = tmp_path / ".venv" / "function"  # The bundled app is itself in such a folder.
+    write_files(folder, {"app.py": b"", ".venv/lib/fast.cpython-39-darwin.so": b""})
+    assert [path.name for path, *_ in fingerprint(folder)] == ["app.py"]
+    assert unloadable_modules([folder]) == []
 
 
 def test_the_invocation_after_an_edit_runs_the_new_code(sandboxed: SandboxedHandler) -> None:

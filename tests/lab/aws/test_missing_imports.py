@@ -48,10 +48,11 @@ def test_only_required_imports_that_are_not_deployed_are_reported(
     assert missing_imports(config) == expected
 
 
-def test_invoke_warns_and_still_runs_the_function(tmp_path, capsys):
+def test_invoke_warns_of_an_import_that_the_event_does_not_reach(tmp_path, capsys):
     SynthesizedApp(tmp_path).stack("S", {"F": function(Timeout=60)}, assets=("code",))
     (tmp_path / "asset.code/app.py").write_text(
-        "import shardlane\ndef handler(event, context):\n    print(event['key'])\n    return event"
+        "def unused(): import shardlane\n"
+        "def handler(event, context):\n    print(event['key'])\n    return event"
     )
     event = tmp_path / "event.json"
     event.write_text(json.dumps({"key": "\x1b[2J"}), encoding="utf-16")

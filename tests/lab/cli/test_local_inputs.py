@@ -2,6 +2,7 @@
 
 import json
 import signal
+import time
 from pathlib import Path
 
 import psutil
@@ -11,9 +12,8 @@ from shardlane_lab.aws.template import read_assembly, read_supported
 from shardlane_lab.cli.main import main, parser
 from tests.lab.aws.synthesized_app import SynthesizedApp, attribute, function, ref
 from tests.lab.cli.conftest import OF_THE_USER
-from tests.lab.cli.lab_command import descendants, running, started
+from tests.lab.cli.lab_command import ROOT, descendants, running, started
 from tests.support.binaries import write_files
-from tests.support.database_servers import wait_until
 
 INVOKE = ["invoke", "handle-orders", "event.json"]
 IMPORTED = {"Fn::ImportValue": "OfAnotherApp"}
@@ -53,16 +53,16 @@ def write_app(variables=None, **resources):
 
 READER = b"""import os, boto3
 secrets, ssm = boto3.client("secretsmanager"), boto3.client("ssm")
-ids = [os.environ[name] for name in ("ATTACHED", "NAME", "REPLACED", "IMPORTED")] + ["fixed"]
+ids = [os.environ[name] for name in ("ATTACHED", "NAME", "DB_SECRET", "IMPORTED")]
+ids += ["given", "fixed"]
 values = [secrets.get_secret_value(SecretId=each)["SecretString"] for each in ids]
 values += [ssm.get_parameter(Name=os.environ["LIMIT"])["Parameter"]["Value"]]
 def handler(event, context):
     return [*values, os.environ["LIMIT_VALUE"], os.environ["HOST"]]
 """
-WRITER = b"""import os, boto3
-secrets = boto3.client("secretsmanager")
-secrets.put_secret_value(SecretId=os.environ["REPLACED"], SecretString=os.environ["PASSWORD"])
-secrets.create_secret(Name="shop/key", SecretString="imported")
+PAGE = (ROOT / "docs/lab/local-stack.md").read_bytes()
+WRITER = PAGE.partition(b"```python")[2].partition(b"```")[0]
+WRITER += b"""secrets.create_secret(Name="given", SecretString=os.environ["PASSWORD"])
 print("prepared")
 """
 
@@ -71,8 +71,8 @@ def test_a_function_reads_secrets_and_parameters_while_it_initializes(capfd, cap
     variables = {
         "ATTACHED": ref("Attachment"),
         "NAME": secret_name("Token"),
-        "REPLACED": ref("Replaced"),
-        "IMPORTED": "arn:aws:secretsmanager:us-east-1:000000000000:secret:shop/key",
+        "DB_SECRET": ref("Replaced"),
+        "IMPORTED": "arn:aws:secretsmanager:us-east-1:000000000000:secret:billing/api-key",
         "LIMIT": ref("Limit"),
         "LIMIT_VALUE": attribute("Limit", "Value"),
         "HOST": ADDRESS,
@@ -92,9 +92,10 @@ def test_a_function_reads_secrets_and_parameters_while_it_initializes(capfd, cap
     options = ["--setup", "set up.py", "--env", "HOST=here", "--env", "PASSWORD=a=/${b}"]
     assert main([*INVOKE, "--assembly", ".", *options]) == 0
     out, err = capfd.readouterr()
-    login, *others = json.loads(out)
+    login, token, replaced, *others = json.loads(out)
     assert json.loads(login) == {"username": "shop", "password": "placeholder"}
-    assert others == ["placeholder", "a=/${b}", "imported", "text", "5", "5", "here"]
+    assert (token, json.loads(replaced)["password"]) == ("placeholder", "local-password")
+    assert others == ["test-key", "a=/${b}", "text", "5", "5", "here"]
     assert "prepared" in err
     assert "a=/" not in err
     invalid, empty = caplog.messages
@@ -190,7 +191,10 @@ def test_a_failed_or_interrupted_setup_leaves_no_process(stop, monkeypatch):
             out, err = command.communicate(timeout=60)
         finally:
             command.kill()
-    wait_until(lambda: not running(children))
+    deadline_s = time.monotonic() + 60
+    while running(children):
+        assert time.monotonic() < deadline_s
+        time.sleep(0.01)
     assert out == ""
     assert "Traceback" not in err
     if stop is None:
