@@ -91,7 +91,8 @@ def execute_invoke(given: argparse.Namespace) -> int:
     from shardlane_lab.aws.visible_packages import hide_undeployed_packages
     from shardlane_lab.cli.local_warnings import report, report_skipped_dependencies
 
-    # The file is checked before synthesis, which is slow.
+    # The files are checked before synthesis, which is slow.
+    setup = setup_script(given)
     content = read_event(given.event) if given.key is None else read_payload(given.event)
     if isinstance(content, dict):
         event = arrived_at(content, time.time() * 1000) if given.now else content
@@ -122,7 +123,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
         return event_of(content, given.key, stream, now_ms)
 
     alone = replace(deployed, functions=(function,), mappings=(), schedules=())
-    result = asyncio.run(_invoked(alone, event_at, setup_script(given)))
+    result = asyncio.run(_invoked(alone, event_at, setup))
     for line in result.log_lines:
         _note(log_text(line))
     print(json.dumps(result.payload if result.error is None else result.error, indent=2))

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shardlane_lab.aws.variables import can_redirect_requests
+from shardlane_lab.errors import LabError
 
 if TYPE_CHECKING:
     from shardlane_lab.aws.setup_script import SetupScript
@@ -19,7 +20,7 @@ def add_local_inputs(parser: argparse.ArgumentParser, *, writes_file: bool = Fal
     ``writes_file``, ``--env FILE`` is also accepted, and is parsed into ``env``."""
     parser.add_argument(
         "--setup",
-        type=_script_file,
+        type=Path,
         metavar="FILE",
         help="Python script that runs with the local endpoints before the functions start, such "
         "as to create a secret",
@@ -41,9 +42,14 @@ def add_local_inputs(parser: argparse.ArgumentParser, *, writes_file: bool = Fal
 
 
 def setup_script(given: argparse.Namespace) -> SetupScript | None:
+    """Returns the script of ``--setup``, if any. Raises ``LabError`` if it cannot be read."""
     from shardlane_lab.aws.setup_script import SetupScript
 
-    return None if given.setup is None else SetupScript(given.setup, given.variables)
+    if given.setup is None:
+        return None
+    if not os.access(given.setup, os.R_OK) or not given.setup.is_file():
+        raise LabError(f"--setup must be an existing, readable file, got {str(given.setup)!r}")
+    return SetupScript(given.setup, given.variables)
 
 
 class _StoreEnv(argparse.Action):
@@ -52,12 +58,6 @@ class _StoreEnv(argparse.Action):
             namespace.env = values
         else:
             namespace.variables = namespace.variables | values
-
-
-def _script_file(text: str) -> Path:
-    if not os.access(text, os.R_OK) or not Path(text).is_file():
-        raise argparse.ArgumentTypeError(f"must be an existing, readable file, got {text!r}")
-    return Path(text)
 
 
 def _variable_or_file(text: str) -> dict[str, str] | Path:

@@ -197,6 +197,7 @@ def execute_up(given: argparse.Namespace) -> int:
 
     if given.watch and given.assembly is not None:
         raise LabError("--watch needs the source folders: use --app instead of --assembly")
+    options = _options_up(given)
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
@@ -206,7 +207,7 @@ def execute_up(given: argparse.Namespace) -> int:
     deployed = replace(deployed, functions=tuple(functions))
     report(deployed.functions, given.assembly, given.context or ())
     report_skipped(deployed, assembly)
-    asyncio.run(_serve(deployed, _options_up(given), given))
+    asyncio.run(_serve(deployed, options, given))
     return 0
 
 

@@ -149,8 +149,6 @@ def test_a_variable_of_a_conditional_environment_can_be_replaced(tmp_path):
         ("--env=PYTHONPATH=/private", "cannot set PYTHONPATH"),
         ("--env=DB:private==", "must have the form NAME=VALUE"),
         ("--env==private", "must have the form NAME=VALUE"),
-        ("--setup=missing.py", "readable file, got 'missing.py'"),
-        ("--setup=.", "readable file, got '.'"),
     ],
 )
 def test_an_invalid_option_is_refused_without_its_value(command, option, cause, capsys):
@@ -165,6 +163,13 @@ def test_an_invalid_option_is_refused_without_its_value(command, option, cause, 
 def test_up_accepts_a_file_together_with_variables(file):
     given = parser().parse_args(["up", "--env=RDS_PROXY=a", "--env", file, "--env=RDS_PROXY=/b"])
     assert (given.env, given.variables) == (Path(file), {"RDS_PROXY": "/b"})
+
+
+@pytest.mark.parametrize("command", [INVOKE, ["up"]])
+@pytest.mark.parametrize("file", ["missing.py", "."])
+def test_a_missing_script_stops_the_command_before_synthesis(command, file, capsys):
+    assert main([*command, "--setup", file]) == 2
+    assert f"--setup must be an existing, readable file, got {file!r}" in capsys.readouterr().err
 
 
 WAITING = """import json, os, signal, subprocess, sys
