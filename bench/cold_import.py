@@ -82,56 +82,56 @@ print(time.process_time() - began_s)
 
 def import_s(folder: Path) -> float:
     """Returns the CPU time to import ``folder``'s ``handler`` in a new process."""
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", _CHILD.format(folder=str(folder))],
         capture_output=True,
         text=True,
         check=True,
     )
-    return float(done.stdout)
+    return float(process.stdout)
 
 
 def imports_s(sources: Sequence[str], rounds: int) -> list[list[float]]:
     """Returns each module's import times. They take turns, after one round that compiles them."""
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory() as directory:
         folders = []
         for number, source in enumerate(sources):
-            folder = Path(temporary) / str(number)
+            folder = Path(directory) / str(number)
             folder.mkdir()
             (folder / "handler.py").write_text(source, encoding="utf-8")
             folders.append(folder)
-        taken: list[list[float]] = [[] for _ in folders]
+        times_s: list[list[float]] = [[] for _ in folders]
         for turn in range(rounds + 1):
-            for place, folder in enumerate(folders):
+            for index, folder in enumerate(folders):
                 seconds = import_s(folder)
                 if turn:
-                    taken[place].append(seconds)
-    return taken
+                    times_s[index].append(seconds)
+    return times_s
 
 
 def layer_bytes() -> tuple[int, int]:
     """Returns the zipped and the unzipped size of the layer."""
-    packed, size = io.BytesIO(), 0
-    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+    buffer, size = io.BytesIO(), 0
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         for path in sorted(LAYER.rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 archive.write(path, path.relative_to(LAYER.parent))
                 size += path.stat().st_size
-    return len(packed.getvalue()), size
+    return len(buffer.getvalue()), size
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cold_import", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
-    given = parser.parse_args()
-    if given.rounds < 2:
-        parser.error(f"--rounds must be at least 2, got {given.rounds}")
+    args = parser.parse_args()
+    if args.rounds < 2:
+        parser.error(f"--rounds must be at least 2, got {args.rounds}")
     sources = [OURS, POWERTOOLS, WITH_TABLE + OURS]
     sources += [WITH_BOTO3 + WITH_TABLE + OURS, WITH_BOTO3 + POWERTOOLS]
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     with empty_table() as variables:
         os.environ.update(variables)
-        ours_s, theirs_s, table_s, *both_boto3_s = imports_s(sources, given.rounds)
+        ours_s, theirs_s, table_s, *both_boto3_s = imports_s(sources, args.rounds)
     results = [
         Result("without a table", ours_s, theirs_s, MAX_RATIO),
         Result("with a table", table_s, theirs_s),

@@ -75,19 +75,19 @@ def candidates(with_peers: bool) -> Iterator[Candidate]:
             ("shardlane, 64 lanes in threads", ("--handler", "thread", "--lanes", "64")),
             ("shardlane, batches", ("--handler", "batch")),
         ):
-            yield Candidate(title, mode, partial(_ours, mode=mode, options=options))
+            yield Candidate(title, mode, partial(_build_worker_command, mode=mode, options=options))
     for peer in (KCL_RS, KCL_RS_FAN_OUT, ASYNC_KINESIS, *PEERS):
         if peer.name == "ours on kcl-rs":  # Its handler fails on purpose.
             continue
         if with_peers or peer.name in ("kcl-rs", "async-kinesis", "lifion"):
-            yield from _prepared(peer)
+            yield from _prepare_peer(peer)
 
 
-def _ours(where: Where, mode: str, options: Sequence[str]) -> Command:
+def _build_worker_command(where: Where, mode: str, options: Sequence[str]) -> Command:
     return ours(where, mode, *options)
 
 
-def _prepared(peer: Peer) -> Iterator[Candidate]:
+def _prepare_peer(peer: Peer) -> Iterator[Candidate]:
     try:
         peer.prepare()
     except Missing as missing:
@@ -97,19 +97,24 @@ def _prepared(peer: Peer) -> Iterator[Candidate]:
 
 
 def selected(given: argparse.Namespace, folder: Path) -> Iterator[Candidate]:
-    """With a baseline, each shardlane reader is followed by the same reader of that commit."""
+    """Yield the readers that the command line selects.
+
+    With a baseline, each shardlane reader is followed by the same reader of that commit.
+    """
     if given.baseline:
         command = ["git", "archive", "--format=zip", f"{given.baseline}:layers/shardlane/python"]
         zipfile.ZipFile(io.BytesIO(subprocess.check_output(command, cwd=ROOT))).extractall(folder)
-    for each in candidates(given.peers):
-        if each.mode in given.modes and each.title.startswith(("bare", *(given.readers or [""]))):
-            yield each
-            if given.baseline and each.title.startswith("shardlane"):
-                reader = partial(_with_library, folder, each.reader)
-                yield Candidate(f"{each.title} at {given.baseline}", each.mode, reader)
+    for candidate in candidates(given.peers):
+        if candidate.mode in given.modes and candidate.title.startswith(
+            ("bare", *(given.readers or [""]))
+        ):
+            yield candidate
+            if given.baseline and candidate.title.startswith("shardlane"):
+                reader = partial(_use_library, folder, candidate.reader)
+                yield Candidate(f"{candidate.title} at {given.baseline}", candidate.mode, reader)
 
 
-def _with_library(folder: Path, reader: Reader, where: Where) -> Command:
+def _use_library(folder: Path, reader: Reader, where: Where) -> Command:
     return ["env", f"PYTHONPATH={folder}", *reader(where)]
 
 
@@ -117,11 +122,11 @@ def throughput(runs: int, chosen: Sequence[Candidate]) -> None:
     print(f"\nrecords/s of {RECORDS:,} waiting records of 256 B in {SHARDS} shards")
     row("reader", "how", "records/s", "of bare", "records per CPU second", "of bare", "machine")
     row(*["---"] * 7)
-    floors: dict[str, tuple[float, float]] = {}
+    baselines: dict[str, tuple[float, float]] = {}
     with local_kinesis(unlimited=True) as kinesis, local_aws() as services:
         stream = created(kinesis.endpoint, SHARDS)
         stream.put(RECORDS)
-        rates: dict[Candidate, list[tuple[float, float]]] = {each: [] for each in chosen}
+        rates: dict[Candidate, list[tuple[float, float]]] = {candidate: [] for candidate in chosen}
         for run in range(runs):  # The readers alternate, because the machine's speed varies.
             for candidate in [*rates]:
                 name = named(candidate, run)
@@ -131,17 +136,17 @@ def throughput(runs: int, chosen: Sequence[Candidate]) -> None:
                 except RuntimeError as error:
                     row(candidate.title, candidate.mode, f"failed: {error}", "–", "–", "–", load())
                     del rates[candidate]
-        for candidate, measured in rates.items():
-            by_clock, by_cpu = (list(each) for each in zip(*measured, strict=True))
-            middle = statistics.median(by_clock), statistics.median(by_cpu)
-            floor = floors.setdefault(candidate.mode, middle)
+        for candidate, samples in rates.items():
+            by_clock, by_cpu = (list(column) for column in zip(*samples, strict=True))
+            medians = statistics.median(by_clock), statistics.median(by_cpu)
+            baseline = baselines.setdefault(candidate.mode, medians)
             row(
                 candidate.title,
                 candidate.mode,
                 ranged(by_clock, ",.0f"),
-                f"{middle[0] / floor[0]:.2f} ×",
+                f"{medians[0] / baseline[0]:.2f} ×",
                 ranged(by_cpu, ",.0f"),
-                f"{middle[1] / floor[1]:.2f} ×",
+                f"{medians[1] / baseline[1]:.2f} ×",
                 load(),
             )
 
@@ -177,15 +182,15 @@ def latency(runs: int) -> None:
     print(f"\nfrom before the put to the handler, at {PER_S:,} records/s into {SHARDS} shards, ms")
     row("how", "bare p50", "bare p99", "shardlane p50", "shardlane p99", "added p99", "machine")
     row(*["---"] * 7)
-    for how, mode, options in WAYS:
+    for title, mode, options in WAYS:
         pairs = [(ages_ms(bare, mode, options), ages_ms(ours, mode, options)) for _ in range(runs)]
         cells = [
-            ranged([percentile(each[side], percent) for each in pairs], ".1f")
+            ranged([percentile(pair[side], percent) for pair in pairs], ".1f")
             for side in (0, 1)
             for percent in (50, 99)
         ]
-        added = [percentile(ours_, 99) - percentile(bare_, 99) for bare_, ours_ in pairs]
-        row(how, *cells, ranged(added, ".1f"), load())
+        added_ms = [percentile(ours_, 99) - percentile(bare_, 99) for bare_, ours_ in pairs]
+        row(title, *cells, ranged(added_ms, ".1f"), load())
 
 
 def ages_ms(reader: Callable[..., Command], mode: str, options: Sequence[str]) -> list[float]:
@@ -199,9 +204,9 @@ def ages_ms(reader: Callable[..., Command], mode: str, options: Sequence[str]) -
             program.wait_for_lines(WARM_UP, PATIENCE_S)
             stream.put(count - WARM_UP, per_s=PER_S, per_put=10)
             program.wait(PATIENCE_S)
-            came_ms = dict(line.split(" ")[::2] for line in program.lines())
-    measured = stream.puts[WARM_UP + SETTLING :]
-    return sorted(float(came_ms[put.sequence_number]) - put.sent_ms for put in measured)
+            received_ms = dict(line.split(" ")[::2] for line in program.lines())
+    measured_puts = stream.puts[WARM_UP + SETTLING :]
+    return sorted(float(received_ms[put.sequence_number]) - put.sent_ms for put in measured_puts)
 
 
 # --- lanes ------------------------------------------------------------------------------------
@@ -217,10 +222,16 @@ def lanes(runs: int) -> None:
     row("handler", "one lane, records/s", f"{LANES} lanes by key, records/s", "ratio", "machine")
     row(*["---"] * 5)
     for kind in ("async", "thread"):
-        one = [handled_per_s(kind, 1) for _ in range(runs)]
-        many = [handled_per_s(kind, LANES) for _ in range(runs)]
-        ratio = statistics.median(many) / statistics.median(one)
-        row(kind, ranged(one, ",.0f"), ranged(many, ",.0f"), f"{ratio:.1f} ×", load())
+        serial_rates = [handled_per_s(kind, 1) for _ in range(runs)]
+        parallel_rates = [handled_per_s(kind, LANES) for _ in range(runs)]
+        ratio = statistics.median(parallel_rates) / statistics.median(serial_rates)
+        row(
+            kind,
+            ranged(serial_rates, ",.0f"),
+            ranged(parallel_rates, ",.0f"),
+            f"{ratio:.1f} ×",
+            load(),
+        )
 
 
 def handled_per_s(kind: str, count: int) -> float:
@@ -247,10 +258,10 @@ def batches(runs: int) -> None:
     print(f"\nbatches of {BATCH_SIZE}, a sink that takes {SINK_MS} ms, {BATCH_SHARDS} shards")
     row("one worker, records/s", f"{BATCH_WORKERS} workers, records/s", "ratio", "machine")
     row(*["---"] * 4)
-    one = [batched_per_s(1) for _ in range(runs)]
-    many = [batched_per_s(BATCH_WORKERS) for _ in range(runs)]
-    ratio = statistics.median(many) / statistics.median(one)
-    row(ranged(one, ",.0f"), ranged(many, ",.0f"), f"{ratio:.1f} ×", load())
+    serial_rates = [batched_per_s(1) for _ in range(runs)]
+    parallel_rates = [batched_per_s(BATCH_WORKERS) for _ in range(runs)]
+    ratio = statistics.median(parallel_rates) / statistics.median(serial_rates)
+    row(ranged(serial_rates, ",.0f"), ranged(parallel_rates, ",.0f"), f"{ratio:.1f} ×", load())
 
 
 def batched_per_s(count: int) -> float:
@@ -293,9 +304,10 @@ def idle(runs: int) -> None:
                 ranged([share for _, share in windows], ".1f"),
                 load(),
             )
-        floor = [bare_share(kinesis.endpoint) for _ in range(runs)]
+        shares = [bare_share(kinesis.endpoint) for _ in range(runs)]
     print(
-        f"as many calls of boto3 alone as those {IDLE_SHARDS} shards take: {ranged(floor, '.1f')} %"
+        f"as many calls of boto3 alone as those {IDLE_SHARDS} shards take: "
+        f"{ranged(shares, '.1f')} %"
     )
 
 
@@ -315,8 +327,10 @@ def bare_share(endpoint: str) -> float:
     client = local_client("kinesis", endpoint, REGION)
     stream = f"{STREAM}-{IDLE_SHARDS}"
     shard = client.list_shards(StreamName=stream, MaxResults=1)["Shards"][0]["ShardId"]
-    answer = client.get_shard_iterator(StreamName=stream, ShardId=shard, ShardIteratorType="LATEST")
-    iterator = answer["ShardIterator"]
+    response = client.get_shard_iterator(
+        StreamName=stream, ShardId=shard, ShardIteratorType="LATEST"
+    )
+    iterator = response["ShardIterator"]
     before_s, began_s = time.thread_time(), time.monotonic()
     for call in range(IDLE_SHARDS):
         due_s = began_s + call * IDLE_INTERVAL_S / IDLE_SHARDS
@@ -334,8 +348,8 @@ def created(endpoint: str, shards: int, *, name: str = STREAM, keys: int = 200) 
 
 
 def ranged(values: Sequence[float], form: str) -> str:
-    middle = format(statistics.median(values), form)
-    return f"{middle} ({format(min(values), form)}–{format(max(values), form)})"
+    median = format(statistics.median(values), form)
+    return f"{median} ({format(min(values), form)}–{format(max(values), form)})"
 
 
 def row(*cells: str) -> None:
@@ -356,14 +370,14 @@ def main() -> None:
     modes = (POLLING, FAN_OUT)
     parser.add_argument("--modes", choices=modes, nargs="+", default=modes, help="for throughput")
     parser.add_argument("--baseline", metavar="COMMIT", help="also measure its throughput")
-    given = parser.parse_args()
-    for section in given.only:
+    args = parser.parse_args()
+    for section in args.only:
         if section == "throughput":
             with tempfile.TemporaryDirectory() as folder:
-                throughput(given.runs, list(selected(given, Path(folder))))
+                throughput(args.runs, list(selected(args, Path(folder))))
         else:
-            others = {"latency": latency, "lanes": lanes, "batches": batches, "idle": idle}
-            others[section](given.runs)
+            sections = {"latency": latency, "lanes": lanes, "batches": batches, "idle": idle}
+            sections[section](args.runs)
 
 
 if __name__ == "__main__":

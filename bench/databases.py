@@ -39,7 +39,7 @@ HOST = "127.0.0.1"
 ROWS = 100
 TIMEOUT_S = 120
 USER = "nobody" if os.geteuid() == 0 else None
-"""PostgreSQL and MariaDB do not run as root."""
+"""The user that runs the servers, because PostgreSQL and MariaDB refuse to run as root."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,8 +120,8 @@ PRODUCTS = {
 def program(name: str) -> str:
     """Find a server's program, also in the directories that Debian leaves off PATH."""
     folders = [*os.get_exec_path(), "/usr/sbin", *Path("/usr/lib/postgresql").glob("*/bin")]
-    found = shutil.which(name, path=os.pathsep.join(map(str, folders)))
-    return found or sys.exit(f"{name} was not found; see python -m bench.databases --help")
+    path = shutil.which(name, path=os.pathsep.join(map(str, folders)))
+    return path or sys.exit(f"{name} was not found; see python -m bench.databases --help")
 
 
 class Database:
@@ -180,15 +180,17 @@ class Database:
         ).connect()
 
     def _spawn(self, command: str) -> subprocess.Popen[bytes]:
-        name, *rest = (each.format(folder=self._folder, port=self.port) for each in command.split())
+        name, *arguments = (
+            word.format(folder=self._folder, port=self.port) for word in command.split()
+        )
         with (self._folder / "log").open("ab") as log:
             return subprocess.Popen(
-                [program(name), *rest], cwd=self._folder, user=USER, stdout=log, stderr=log
+                [program(name), *arguments], cwd=self._folder, user=USER, stdout=log, stderr=log
             )
 
 
 Fault = tuple[Callable[[], object], Callable[[], object]]
-"""How an outage begins and how it ends."""
+"""The function that starts an outage and the function that ends it."""
 
 
 def deliver(
@@ -198,36 +200,36 @@ def deliver(
 
     Returns the statements that were parked and the errors for which the shard waited.
     """
-    store, pending, waited = MemoryParkingStore(), dict(faults), set[str]()
+    store, pending_faults, wait_reasons = MemoryParkingStore(), dict(faults), set[str]()
     park = FailurePolicy.park(ParkingLot(consumer="check", store=store), attempts=1)
     processor = KeyedBatchProcessor(on_failure={Outage: FailurePolicy.stop(), Exception: park})
     processor.metrics = None
     recovery: list[Callable[[], object]] = []
 
     def handle(record: Record) -> None:
-        if fault := pending.pop(int(record.sequence_number), None):
+        if fault := pending_faults.pop(int(record.sequence_number), None):
             fault[0]()
             # The first retry reuses the broken connection, and the second cannot connect.
             reconnect = database.disconnect if fault[1] == database.start else lambda: None
             recovery.extend([lambda: None, reconnect, fault[1]])
         database.execute(record.text())
 
-    entries = [_entry(number, statement) for number, statement in enumerate(statements)]
+    entries = [_build_entry(number, statement) for number, statement in enumerate(statements)]
     first, deadline = 0, time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
         response = process_partial_response({"Records": entries[first:]}, handle, processor)
         if not response["batchItemFailures"]:
-            return {statements[int(each.key)] for each in store.keys("check")}, waited
+            return {statements[int(key.key)] for key in store.keys("check")}, wait_reasons
         first = int(str(response["batchItemFailures"][0]["itemIdentifier"]))
         failures = processor.outcome.first_failures
-        waited |= {each.reason for each in failures if each.action.value == "stop"}
+        wait_reasons |= {failure.reason for failure in failures if failure.action.value == "stop"}
         if recovery:
             recovery.pop(0)()
         time.sleep(0.02)
-    sys.exit(f"the shard is blocked at record {first}: {sorted(waited)}")
+    sys.exit(f"the shard is blocked at record {first}: {sorted(wait_reasons)}")
 
 
-def _entry(number: int, statement: str) -> Mapping[str, Any]:
+def _build_entry(number: int, statement: str) -> Mapping[str, Any]:
     return Record(
         stream="orders",
         shard_id="shardId-000000000000",
@@ -251,14 +253,14 @@ def check(database: Database, label: str) -> bool:
             lambda: database.execute(product.writable),
         ),
     }
-    parked, waited = deliver(database, statements, faults)
+    parked, wait_reasons = deliver(database, statements, faults)
     stored, invalid = sorted(map(int, database.execute(product.select))), set(product.invalid)
-    passed = stored == list(range(ROWS)) and parked == invalid and bool(waited)
+    passed = stored == list(range(ROWS)) and parked == invalid and bool(wait_reasons)
     print(
         f"{'PASS' if passed else 'FAIL'} {label}: {len(stored)} of {ROWS} valid rows stored, "
         f"{len(parked - invalid)} parked; {len(parked & invalid)} of {len(invalid)} invalid parked"
     )
-    for reason in sorted(waited):
+    for reason in sorted(wait_reasons):
         print(f"    waited for {reason}")
     return passed
 

@@ -48,13 +48,13 @@ def new_subscription() -> Subscription:
 
 async def peak_mib(kind: str, *, fails: bool) -> float:
     subscription = new_subscription()
-    failing = set(range(0, RECORDS, FAILING_EVERY) if fails else ())
+    failing_numbers = set(range(0, RECORDS, FAILING_EVERY) if fails else ())
 
     def handle_batch(records: Sequence[Record]) -> None:
         buffer = b"x" * 2**20
         time.sleep(0.0001)
-        if failed := failing.intersection(int(each.data) for each in records):
-            failing.difference_update(failed)
+        if failed_numbers := failing_numbers.intersection(int(record.data) for record in records):
+            failing_numbers.difference_update(failed_numbers)
             raise ValueError(f"cannot write {len(buffer)} bytes")
 
     async def handle_async(record: Record) -> None:
@@ -87,29 +87,29 @@ def main() -> None:
     parser.add_argument("--baseline", help="Also measure the library of this commit")
     parser.add_argument("--one", choices=KINDS, help="Print the peak of one run of this handler")
     parser.add_argument("--healthy", action="store_true", help="With --one, let no call fail")
-    given = parser.parse_args()
-    if given.one:
+    args = parser.parse_args()
+    if args.one:
         logging.disable(logging.CRITICAL)
-        print(asyncio.run(peak_mib(given.one, fails=not given.healthy)))
+        print(asyncio.run(peak_mib(args.one, fails=not args.healthy)))
         return
     titles = ["Handler", "No failures, MiB", f"1 record in {FAILING_EVERY} fails, MiB"]
     with tempfile.TemporaryDirectory() as folder:
-        if given.baseline:
-            titles.append(f"The same at {given.baseline}")
+        if args.baseline:
+            titles.append(f"The same at {args.baseline}")
             command = [
                 "git",
                 "archive",
                 "--format=zip",
-                f"{given.baseline}:layers/shardlane/python",
+                f"{args.baseline}:layers/shardlane/python",
             ]
             archive = subprocess.check_output(command, cwd=ROOT)
             zipfile.ZipFile(io.BytesIO(archive)).extractall(folder)
         print("|", " | ".join(titles), "|\n|---|" + "---:|" * (len(titles) - 1))
         for kind in KINDS:
-            row = [kind, measured(given.runs, "--one", kind, "--healthy")]
-            row.append(measured(given.runs, "--one", kind))
-            if given.baseline:
-                row.append(measured(given.runs, "--one", kind, library=folder))
+            row = [kind, measured(args.runs, "--one", kind, "--healthy")]
+            row.append(measured(args.runs, "--one", kind))
+            if args.baseline:
+                row.append(measured(args.runs, "--one", kind, library=folder))
             print("|", " | ".join(row), "|", flush=True)
 
 

@@ -31,7 +31,7 @@ from shardlane_lab.virtual_time import run_virtual, wall_ms
 STREAM = "orders"
 REQUEST_S = 0.008
 POLLING_INTERVAL_S = 30.0
-"""Reads do not affect the leases of idle shards, and rare reads shorten the run."""
+"""The time between reads. Rare reads shorten the run and do not affect idle shards' leases."""
 GIVE_UP_AFTER_S = 600.0
 AT_REST_S = 20.0
 
@@ -57,9 +57,9 @@ class CountedLeases:
         async def request(*arguments: Any) -> Any:
             self.requests[operation] += 1
             await asyncio.sleep(REQUEST_S)
-            answer = await getattr(self.table, operation)(*arguments)
-            self.takes += operation == "take" and isinstance(answer, Done)
-            return answer
+            result = await getattr(self.table, operation)(*arguments)
+            self.takes += operation == "take" and isinstance(result, Done)
+            return result
 
         return request
 
@@ -152,13 +152,14 @@ def scenarios(workers: int) -> list[Scenario]:
 @dataclass(frozen=True)
 class Figures:
     even_after_s: float
-    """From the last start or stop."""
+    """The time from the last start or stop of a worker until the shards are divided evenly."""
     moves: int
     """Leases that changed their owner."""
     later_moves: int
-    """Those that did so after the fleet was even."""
+    """The number of leases that changed their owner after the shards were divided evenly."""
     requests_per_s: float
-    """To the lease table, from the first start until the fleet is even."""
+    """The rate of lease table requests, from the first start until the shards are divided evenly.
+    """
     requests_at_rest_per_s: float
 
 
@@ -183,22 +184,22 @@ def main() -> None:
     parser.add_argument("--shards", type=int, default=1_000, help="default: 1000")
     parser.add_argument("--workers", type=int, default=20, help="default: 20")
     parser.add_argument("--seeds", type=int, default=3, help="runs per scenario (default: 3)")
-    given = parser.parse_args()
-    if not 2 <= given.workers <= given.shards or given.seeds < 1:
+    args = parser.parse_args()
+    if not 2 <= args.workers <= args.shards or args.seeds < 1:
         parser.error("--workers must be from 2 to the number of shards, and --seeds at least 1")
     logging.disable(logging.WARNING)
     row("Scenario", "Even after, s", "Moves", "Minimum", "Later moves", "Requests/s", "At rest")
     row("---", *["---:"] * 6)
-    for scenario in scenarios(given.workers):
-        runs = [run_virtual(measure(scenario, given.shards, seed)) for seed in range(given.seeds)]
+    for scenario in scenarios(args.workers):
+        runs = [run_virtual(measure(scenario, args.shards, seed)) for seed in range(args.seeds)]
         row(
             scenario.title,
-            ranged([each.even_after_s for each in runs], ".0f"),
-            ranged([each.moves for each in runs], ",.0f"),
-            f"{scenario.min_moves(given.shards):,}",
-            str(max(each.later_moves for each in runs)),
-            ranged([each.requests_per_s for each in runs], ",.0f"),
-            ranged([each.requests_at_rest_per_s for each in runs], ",.0f"),
+            ranged([run.even_after_s for run in runs], ".0f"),
+            ranged([run.moves for run in runs], ",.0f"),
+            f"{scenario.min_moves(args.shards):,}",
+            str(max(run.later_moves for run in runs)),
+            ranged([run.requests_per_s for run in runs], ",.0f"),
+            ranged([run.requests_at_rest_per_s for run in runs], ",.0f"),
         )
 
 

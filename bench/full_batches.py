@@ -31,7 +31,10 @@ SHAPES = {
     "decoded": "1,000 orders that the function decodes, with key=",
 }
 INVOCATIONS = 3
-"""A warm function needs more memory, because the processor keeps the last batch's results."""
+"""The number of invocations in each process.
+
+A warm function needs more memory, because the processor keeps the last batch's results.
+"""
 
 
 def report(rounds: int, folder: Path) -> Iterator[str]:
@@ -42,22 +45,24 @@ def report(rounds: int, folder: Path) -> Iterator[str]:
         path.write_text(event_json(shape))
         command = [sys.executable, "-m", "bench.full_batches", shape, str(path)]
         runs = [json.loads(subprocess.check_output(command)) for _ in range(rounds)]
-        cpu_ms, peak_mib = map(_summary, zip(*runs, strict=True))
+        cpu_ms, peak_mib = map(_summarize, zip(*runs, strict=True))
         yield f"{name:52} {cpu_ms:>20} {peak_mib:>22}"
 
 
-def _summary(values: Sequence[float]) -> str:
-    low, middle, high = quantiles(values, n=4, method="inclusive")
-    return f"{middle:.0f} ({low:.0f}–{high:.0f})"
+def _summarize(values: Sequence[float]) -> str:
+    low, median, high = quantiles(values, n=4, method="inclusive")
+    return f"{median:.0f} ({low:.0f}–{high:.0f})"
 
 
 def event_json(shape: str) -> str:
     if shape in ("plain", "parts"):
-        payloads = [_order(number, lines=0) for number in range(10_000)]
+        payloads = [_encode_order(number, lines=0) for number in range(10_000)]
     elif shape == "decoded":
-        payloads = [_order(number, lines=78) for number in range(1_000)]
+        payloads = [_encode_order(number, lines=78) for number in range(1_000)]
     else:
-        payloads = [packed([(f"key-{n % 50}", _order(n, lines=1)) for n in range(400)])] * 100
+        payloads = [
+            packed([(f"key-{index % 50}", _encode_order(index, lines=1)) for index in range(400)])
+        ] * 100
     arrival_s = round(time.time()) + 3_600  # An old batch could count as a retry.
     parts = 400 if shape == "parts" else 1
     entries = [
@@ -67,21 +72,23 @@ def event_json(shape: str) -> str:
     return json.dumps({"Records": entries}, separators=(",", ":"))
 
 
-def _order(number: int, lines: int) -> bytes:
-    items = [{"sku": f"sku-{n}", "cents": 4_200 + n, "tags": ["new"]} for n in range(lines)]
+def _encode_order(number: int, lines: int) -> bytes:
+    items = [
+        {"sku": f"sku-{index}", "cents": 4_200 + index, "tags": ["new"]} for index in range(lines)
+    ]
     return json.dumps(
         {"id": number, "customer": f"customer-{number % 50}", "lines": items}
     ).encode()
 
 
-def _prepared(shape: str, event: dict[str, Any]) -> dict[str, Any]:
+def _prepare_event(shape: str, event: dict[str, Any]) -> dict[str, Any]:
     if shape == "deaggregated":
         from aws_kinesis_agg.deaggregator import deaggregate_records
 
         return {"Records": deaggregate_records(event["Records"])}
     if shape == "decoded":
-        for each in event["Records"]:
-            each["order"] = json.loads(b64decode(each["kinesis"]["data"]))
+        for record in event["Records"]:
+            record["order"] = json.loads(b64decode(record["kinesis"]["data"]))
     return event
 
 
@@ -97,19 +104,19 @@ def measure(shape: str, path: Path) -> tuple[float, float]:
 
     @processor.entrypoint
     def function(event: dict[str, Any], context: Any) -> Any:
-        return process_partial_response(_prepared(shape, event), handle, processor, context)
+        return process_partial_response(_prepare_event(shape, event), handle, processor, context)
 
-    taken_s = []
+    times_s = []
     for _ in range(INVOCATIONS):
         event = json.loads(path.read_bytes())
         began_s = time.process_time()
         response = function(event, Context())
-        taken_s.append(time.process_time() - began_s)
+        times_s.append(time.process_time() - began_s)
         assert response == {"batchItemFailures": []}
-    return 1e3 * sum(taken_s[1:]) / (INVOCATIONS - 1), _peak_mib()
+    return 1e3 * sum(times_s[1:]) / (INVOCATIONS - 1), _read_peak_mib()
 
 
-def _peak_mib() -> float:
+def _read_peak_mib() -> float:
     if sys.platform == "darwin":
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
     # On Linux, ru_maxrss includes the memory of the parent process.

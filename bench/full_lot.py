@@ -26,7 +26,7 @@ ROUNDS = 30
 
 
 def items_of(count: int) -> list[Item]:
-    """Return the parked keys of the consumer that is named after their number."""
+    """Return ``count`` parked keys as DynamoDB items, for a consumer named ``str(count)``."""
     fields: Any = {"version": 1, "since_ms": int(EPOCH_MS), "reason": REASON, "stream": "orders"}
     names = sorted((f"bad-{number}" for number in range(count)), key=key_hash)
     return [_serialize_key(ParkedKey(consumer=str(count), key=name, **fields)) for name in names]
@@ -36,7 +36,9 @@ def invoker(count: int, batch_size: int) -> Callable[[], None]:
     lot = ParkingLot(table="parking", consumer=str(count))
     processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
     processor.metrics = None
-    batch = {"Records": [record_of(n + 1, f"good-{n}").to_event() for n in range(batch_size)]}
+    batch = {
+        "Records": [record_of(index + 1, f"good-{index}").to_event() for index in range(batch_size)]
+    }
     context = SimpleNamespace(get_remaining_time_in_millis=lambda: 300_000)
 
     @processor.entrypoint
@@ -55,18 +57,18 @@ def main() -> None:
     sizes = [50, 500, 1_000, 2_000, 10_000]
     parser.add_argument("--keys", type=int, nargs="+", default=sizes, help="Numbers of parked keys")
     parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="Keys in each batch")
-    given = parser.parse_args()
-    with table_of(
-        {build_keys_pk(str(count)): items_of(count) for count in given.keys}
-    ) as variables:
+    args = parser.parse_args()
+    with table_of({build_keys_pk(str(count)): items_of(count) for count in args.keys}) as variables:
         os.environ.update(variables)
-        empty = invoker(0, given.batch_size)
+        invoke_empty = invoker(0, args.batch_size)
         print("| Parked keys | CPU | Empty lot | Ratio |\n" + "| ---: " * 4 + "|")
-        for count in given.keys:
-            full = invoker(count, given.batch_size)
-            pairs = [(1_000 * cpu_s(full), 1_000 * cpu_s(empty)) for _ in range(ROUNDS)]
+        for count in args.keys:
+            invoke_full = invoker(count, args.batch_size)
+            pairs = [
+                (1_000 * cpu_s(invoke_full), 1_000 * cpu_s(invoke_empty)) for _ in range(ROUNDS)
+            ]
             full_ms, empty_ms = map(median, zip(*pairs, strict=True))
-            ratio = median(ours / base for ours, base in pairs)
+            ratio = median(full_time / empty_time for full_time, empty_time in pairs)
             print(f"| {count:,} | {full_ms:.1f} ms | {empty_ms:.1f} ms | {ratio:.1f} × |")
 
 

@@ -36,7 +36,11 @@ POLLERS = [
 ]
 MAX_MODEL_RATIO = 0.1
 MAX_INVOCATION_RATIO = 100
-"""A response in two writes waits 40 ms for a delayed acknowledgment, which is far above this."""
+"""The limit for a warm invocation's duration, as a multiple of a loopback round trip.
+
+It detects a response that is sent in two writes, which waits 40 ms for a delayed TCP
+acknowledgment.
+"""
 
 
 def poll_local_kinesis() -> None:
@@ -110,7 +114,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder:
         results = [planner(rounds), asyncio.run(warm_invocation(rounds, Path(folder)))]
     print(HEADER, *results, sep="\n")
-    return 0 if all(each.met for each in results) else 1
+    return 0 if all(result.met for result in results) else 1
 
 
 if __name__ == "__main__":

@@ -60,10 +60,10 @@ def import_ms(layer: Path) -> float:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.layer_bytecode", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
-    given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary, empty_table() as variables:
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory, empty_table() as variables:
         os.environ.update(variables)
-        root = Path(temporary)
+        root = Path(directory)
         layers = {
             "without bytecode": synthesize_layer(root / "plain", bytecode=False),
             "with bytecode_for": synthesize_layer(root / "bytecode", bytecode=True),
@@ -71,21 +71,21 @@ def main() -> int:
         reference = shutil.copytree(layers["without bytecode"], root / "reference")
         subprocess.run([sys.executable, "-I", "-m", "compileall", "-q", reference], check=True)
         rounds = [
-            {each: import_ms(each) for each in (*layers.values(), reference)}
-            for _ in range(given.rounds)
+            {path: import_ms(path) for path in (*layers.values(), reference)}
+            for _ in range(args.rounds)
         ]
-        print(f"compiled in place: {median(each[reference] for each in rounds):.0f} ms")
+        print(f"compiled in place: {median(times_ms[reference] for times_ms in rounds):.0f} ms")
         ratios = {}
         for name, layer in layers.items():
-            ratios[name] = median(each[layer] / each[reference] for each in rounds)
+            ratios[name] = median(times_ms[layer] / times_ms[reference] for times_ms in rounds)
             archive = Path(shutil.make_archive(str(root / name), "zip", layer))
             print(
-                f"{name}: {median(each[layer] for each in rounds):.0f} ms, ratio "
+                f"{name}: {median(times_ms[layer] for times_ms in rounds):.0f} ms, ratio "
                 f"{ratios[name]:.2f}, {archive.stat().st_size / 1e6:.1f} MB zipped"
             )
-    met = ratios["with bytecode_for"] <= MAX_RATIO
-    print(f"a ratio of at most {MAX_RATIO} with bytecode_for: {'met' if met else 'MISSED'}")
-    return 0 if met else 1
+    is_met = ratios["with bytecode_for"] <= MAX_RATIO
+    print(f"a ratio of at most {MAX_RATIO} with bytecode_for: {'met' if is_met else 'MISSED'}")
+    return 0 if is_met else 1
 
 
 if __name__ == "__main__":

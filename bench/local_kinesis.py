@@ -74,13 +74,13 @@ def candidates(ours_only: bool) -> Iterator[Candidate]:
 def ferrokinesis() -> Candidate:
     """Returns the ferrokinesis server. The first call builds it in ``out/``, which takes
     minutes."""
-    into = Path("out/bench").resolve()
-    built = into / "bin" / "ferrokinesis"
-    if not built.exists():
+    install_root = Path("out/bench").resolve()
+    binary = install_root / "bin" / "ferrokinesis"
+    if not binary.exists():
         install = ["cargo", "install", "ferrokinesis", "--version", FERROKINESIS, "--locked"]
-        subprocess.run([*install, "--root", str(into)], check=True, capture_output=True)
+        subprocess.run([*install, "--root", str(install_root)], check=True, capture_output=True)
     port = free_port()
-    return Candidate("ferrokinesis", [str(built), "--port", str(port), "--log-level", "off"], port)
+    return Candidate("ferrokinesis", [str(binary), "--port", str(port), "--log-level", "off"], port)
 
 
 def free_port() -> int:
@@ -105,7 +105,7 @@ def running(candidate: Candidate) -> Iterator[Running]:
         stderr=subprocess.DEVNULL,
     )
     try:
-        client = _connected(candidate, process)
+        client = _connect(candidate, process)
         try:
             yield Running(process.pid, client)
         finally:
@@ -116,7 +116,7 @@ def running(candidate: Candidate) -> Iterator[Running]:
         process.wait()
 
 
-def _connected(candidate: Candidate, process: subprocess.Popen[bytes]) -> Client:
+def _connect(candidate: Candidate, process: subprocess.Popen[bytes]) -> Client:
     deadline_s = time.monotonic() + STARTS_WITHIN_S
     while time.monotonic() < deadline_s and process.poll() is None:
         try:
@@ -148,41 +148,41 @@ class Measured:
 
 def prepared(name: str, client: Client) -> Measured:
     client.call("CreateStream", {"StreamName": STREAM, "ShardCount": 1})
-    _until_active(client)
-    put = framed("PutRecords", orjson.dumps(_batch()))
+    _wait_until_active(client)
+    put = framed("PutRecords", orjson.dumps(_build_batch()))
     for _ in range(RECORDS_PER_GET // RECORDS_PER_PUT):
         client.exchange(put)  # This warms up the server and writes the records that are read below.
-    small = {"StreamName": STREAM, "Data": "aGk=", "PartitionKey": "k"}
+    small_record = {"StreamName": STREAM, "Data": "aGk=", "PartitionKey": "k"}
     requests = {
-        "GetRecords": _get(client),
+        "GetRecords": _build_get_request(client),
         "PutRecords": put,
-        "PutRecord": framed("PutRecord", orjson.dumps(small)),
+        "PutRecord": framed("PutRecord", orjson.dumps(small_record)),
     }
     return Measured(name, client, requests, {operation: [] for operation in requests})
 
 
-def _until_active(client: Client) -> None:
+def _wait_until_active(client: Client) -> None:
     for _ in range(100):
-        described = client.call("DescribeStreamSummary", {"StreamName": STREAM})
-        if described["StreamDescriptionSummary"]["StreamStatus"] == "ACTIVE":
+        response = client.call("DescribeStreamSummary", {"StreamName": STREAM})
+        if response["StreamDescriptionSummary"]["StreamStatus"] == "ACTIVE":
             return
         time.sleep(0.1)
     raise RuntimeError("the stream did not become ACTIVE")
 
 
-def _batch() -> dict[str, Any]:
+def _build_batch() -> dict[str, Any]:
     data = base64.b64encode(os.urandom(RECORD_BYTES)).decode()
-    entries = [{"Data": data, "PartitionKey": f"key-{n}"} for n in range(RECORDS_PER_PUT)]
+    entries = [{"Data": data, "PartitionKey": f"key-{index}"} for index in range(RECORDS_PER_PUT)]
     return {"StreamName": STREAM, "Records": entries}
 
 
-def _get(client: Client) -> bytes:
+def _build_get_request(client: Client) -> bytes:
     request = {"StreamName": STREAM, "ShardId": SHARD, "ShardIteratorType": "TRIM_HORIZON"}
     iterator = client.call("GetShardIterator", request)["ShardIterator"]
     body = {"ShardIterator": iterator, "Limit": RECORDS_PER_GET}
-    got = len(client.call("GetRecords", body)["Records"])
-    if got != RECORDS_PER_GET:
-        raise RuntimeError(f"GetRecords answered {got} records instead of {RECORDS_PER_GET}")
+    count = len(client.call("GetRecords", body)["Records"])
+    if count != RECORDS_PER_GET:
+        raise RuntimeError(f"GetRecords answered {count} records instead of {RECORDS_PER_GET}")
     return framed("GetRecords", orjson.dumps(body))
 
 
@@ -219,7 +219,7 @@ def pushed(server: int, port: int, records_per_s: float, seconds: float) -> Push
     ) as subscriber:
         assert subscriber.stdin is not None
         assert subscriber.stdout is not None
-        for request in _subscriptions(port):
+        for request in _prepare_subscriptions(port):
             subscriber.stdin.write(json.dumps(["SubscribeToShard", request]) + "\n")
         subscriber.stdin.close()
         if subscriber.stdout.readline() != "ready\n":
@@ -236,7 +236,7 @@ def cpu_s(pid: int) -> float:
     return times.user + times.system
 
 
-def _subscriptions(port: int) -> list[dict[str, Any]]:
+def _prepare_subscriptions(port: int) -> list[dict[str, Any]]:
     """Creates a stream and its consumers, and returns the requests that subscribe them to every
     shard."""
     client = Client(port)
@@ -244,12 +244,12 @@ def _subscriptions(port: int) -> list[dict[str, Any]]:
     arn = "arn:aws:kinesis:us-east-1:000000000000:stream/push"
     requests = []
     for number in range(CONSUMERS):
-        made = client.call(
+        response = client.call(
             "RegisterStreamConsumer", {"StreamARN": arn, "ConsumerName": f"c{number}"}
         )
         requests += [
             {
-                "ConsumerARN": made["Consumer"]["ConsumerARN"],
+                "ConsumerARN": response["Consumer"]["ConsumerARN"],
                 "ShardId": f"shardId-{shard:012d}",
                 "StartingPosition": {"Type": "LATEST"},
             }
@@ -296,42 +296,44 @@ def compare(ours_only: bool, at_most_s: float) -> None:
                 print(f"{candidate.name} is left out: {error}")
         for operation in ("GetRecords", "PutRecords", "PutRecord"):
             for _ in range(ROUNDS):
-                for each in servers:
-                    request = each.requests[operation]
-                    each.seconds[operation] += timed(each.client, request, 60, at_most_s / ROUNDS)
+                for server in servers:
+                    request = server.requests[operation]
+                    server.seconds[operation] += timed(
+                        server.client, request, 60, at_most_s / ROUNDS
+                    )
     report(servers)
 
 
 def report(servers: list[Measured]) -> None:
     line("server", "PutRecords rec/s", "GetRecords rec/s", "PutRecord p50 ms", "p99 ms", "ratio")
     line(*["---"] * 6)
-    put, get = (
-        [each.per_s(operation, records) for each in servers]
+    put_rates, get_rates = (
+        [server.per_s(operation, records) for server in servers]
         for operation, records in (("PutRecords", RECORDS_PER_PUT), ("GetRecords", RECORDS_PER_GET))
     )
-    for number, each in enumerate(servers):
-        small_ms = sorted(1000 * seconds for seconds in each.seconds["PutRecord"])
+    for number, server in enumerate(servers):
+        small_ms = sorted(1000 * seconds for seconds in server.seconds["PutRecord"])
         line(
-            each.name,
-            f"{put[number]:,.0f}",
-            f"{get[number]:,.0f}",
+            server.name,
+            f"{put_rates[number]:,.0f}",
+            f"{get_rates[number]:,.0f}",
             f"{percentile(small_ms, 50):.2f}",
             f"{percentile(small_ms, 99):.2f}",
-            f"{put[0] / put[number]:.1f} × / {get[0] / get[number]:.1f} ×",
+            f"{put_rates[0] / put_rates[number]:.1f} × / {get_rates[0] / get_rates[number]:.1f} ×",
         )
 
 
 def push(records_per_s: float, seconds: float) -> None:
-    (ours,) = candidates(ours_only=True)
-    with running(ours) as server:
-        came = pushed(server.process, ours.port, records_per_s, seconds)
-    ages_ms, expected = came.ages_ms, int(records_per_s * seconds) * CONSUMERS
+    (candidate,) = candidates(ours_only=True)
+    with running(candidate) as server:
+        result = pushed(server.process, candidate.port, records_per_s, seconds)
+    ages_ms, expected = result.ages_ms, int(records_per_s * seconds) * CONSUMERS
     print(
         f"push, {CONSUMERS * SHARDS} subscriptions, {records_per_s:g} records/s put, "
         f"{records_per_s * CONSUMERS:g} deliveries/s: {len(ages_ms)} of {expected} delivered, "
         f"p50 {percentile(ages_ms, 50):.1f} ms, p90 {percentile(ages_ms, 90):.1f} ms, "
         f"p99 {percentile(ages_ms, 99):.1f} ms, max {max(ages_ms):.1f} ms; server "
-        f"{came.server_share:.0%} of a core; load of the machine {os.getloadavg()[0]:.1f}",
+        f"{result.server_share:.0%} of a core; load of the machine {os.getloadavg()[0]:.1f}",
         flush=True,
     )
 
@@ -342,14 +344,14 @@ def main() -> None:
     parser.add_argument("--ours-only", action="store_true", help="do not start the other servers")
     parser.add_argument("--push-only", action="store_true", help="measure only the push delay")
     parser.add_argument("--seconds", type=float, default=10, help="of each measurement, at most")
-    given = parser.parse_args()
-    if given.serve is not None:
-        asyncio.run(serve(Kinesis(limits=Limits.unlimited()), given.serve))
+    args = parser.parse_args()
+    if args.serve is not None:
+        asyncio.run(serve(Kinesis(limits=Limits.unlimited()), args.serve))
         return
-    if not given.push_only:
-        compare(given.ours_only, given.seconds)
-    push(50, given.seconds)
-    push(1000, given.seconds)
+    if not args.push_only:
+        compare(args.ours_only, args.seconds)
+    push(50, args.seconds)
+    push(1000, args.seconds)
 
 
 if __name__ == "__main__":

@@ -58,8 +58,8 @@ def main() -> None:
         store.park_first(key, replace(record, key=name))
 
     print("| Parked keys | Transaction | Query for 51 keys | Peak memory |\n|---:|---:|---:|---:|")
-    for before, count in zip([0, *counts], counts, strict=False):
-        park_ms = server_ms(park, range(before, count))
+    for previous_count, count in zip([0, *counts], counts, strict=False):
+        park_ms = server_ms(park, range(previous_count, count))
         query_ms = server_ms(lambda _: store.keys(CONSUMER, 51), range(20))
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         peak_mb = peak * (1 if sys.platform == "darwin" else 1_024) / 1e6

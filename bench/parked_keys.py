@@ -42,12 +42,15 @@ BATCH_SIZE = 100
 
 def read_units(items: list[Mapping[str, Any]]) -> int:
     """Return the cost of one strongly consistent read that returns these items."""
-    texts = (f"{name}{raw}" for item in items for name in item for raw in item[name].values())
+    texts = (f"{name}{value}" for item in items for name in item for value in item[name].values())
     return max(1, ceil(sum(len(text.encode()) for text in texts) / 4_096))
 
 
 class Meter:
-    """The store, clock and Lambda context of an invocation. Only table calls use its time."""
+    """Acts as an invocation's store, clock and Lambda context, and counts the table calls.
+
+    Table calls advance the simulated time, and computation does not.
+    """
 
     blocking = False
 
@@ -71,7 +74,10 @@ class Meter:
         self._now_s += seconds
 
     def overlap(self, steps: Sequence[Callable[[], object]], threads: int) -> None:
-        """Account for a redrive's concurrent steps, which all take the same time here."""
+        """Run a redrive's steps in sequence, but advance the clock as if they ran concurrently.
+
+        All steps take the same time in this benchmark.
+        """
         start_s = self._now_s
         for step in steps:
             step()
@@ -147,14 +153,16 @@ def measure(count: int) -> list[str]:
         def _host(self) -> Host:
             return Host(overlap=meter.overlap)
 
-    ours = Metered(on_failure=policy, clock=meter)
-    ours.metrics = None
-    theirs = BatchProcessor(EventType.KinesisDataStreams)
-    batch = {"Records": [record_of(n + 1, f"good-{n}").to_event() for n in range(BATCH_SIZE)]}
+    processor = Metered(on_failure=policy, clock=meter)
+    processor.metrics = None
+    powertools = BatchProcessor(EventType.KinesisDataStreams)
+    batch = {
+        "Records": [record_of(index + 1, f"good-{index}").to_event() for index in range(BATCH_SIZE)]
+    }
 
-    @ours.entrypoint
+    @processor.entrypoint
     def function(event: Any, context: Any) -> Any:
-        return process_partial_response(event, handle, ours, context)
+        return process_partial_response(event, handle, processor, context)
 
     def invoke(event: Any = batch) -> None:
         meter.start_invocation()
@@ -165,7 +173,7 @@ def measure(count: int) -> list[str]:
         invoke(redrive_event(time_ms=meter.wall_ms()))
 
     def peer() -> None:
-        process_partial_response(batch, handle, theirs)
+        process_partial_response(batch, handle, powertools)
 
     ratio, memory = median(cpu_s(invoke) / cpu_s(peer) for _ in range(200)), peak_kib(invoke)
     meter.counts_units = True

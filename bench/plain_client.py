@@ -16,52 +16,58 @@ class Client:
     def __init__(self, port: int) -> None:
         self._port = port
         self._buffer = bytearray(ANSWER_BYTES)
-        """Reused for every response, because allocating it would take as long as the measured
-        call."""
-        self._socket = self._opened()
+        """The buffer for all responses. Allocating one would take as long as the measured call."""
+        self._socket = self._connect()
 
-    def _opened(self) -> socket.socket:
-        opened = socket.create_connection(("127.0.0.1", self._port), timeout=60)
-        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return opened
+    def _connect(self) -> socket.socket:
+        connection = socket.create_connection(("127.0.0.1", self._port), timeout=60)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connection
 
     def close(self) -> None:
         self._socket.close()
 
     def call(self, operation: str, request: dict[str, Any]) -> dict[str, Any]:
-        """Raises ``RuntimeError`` with the response body if the call fails."""
-        answer = bytes(self.exchange(framed(operation, orjson.dumps(request))))
-        return dict(orjson.loads(answer)) if answer else {}
+        """Calls a Kinesis operation and returns the parsed response.
+
+        Raises ``RuntimeError`` with the response body if the call fails.
+        """
+        response = bytes(self.exchange(framed(operation, orjson.dumps(request))))
+        return dict(orjson.loads(response)) if response else {}
 
     def exchange(self, request: bytes) -> memoryview:
         """Sends a request and returns the response body, which is valid until the next exchange."""
         self._socket.sendall(request)
-        have = end = 0
+        received_bytes = end = 0
         while end <= 0:
-            have += self._received(have)
-            end = self._buffer.find(b"\r\n\r\n", 0, have)
+            received_bytes += self._receive(received_bytes)
+            end = self._buffer.find(b"\r\n\r\n", 0, received_bytes)
         start = end + 4
         head = bytes(self._buffer[:start])
         length = content_length(head)
-        while have < start + length if length is not None else not self._ended(have):
-            have += self._received(have)
+        while (
+            received_bytes < start + length
+            if length is not None
+            else not self._has_ended(received_bytes)
+        ):
+            received_bytes += self._receive(received_bytes)
         if b"connection: close" in head.lower():
             self._socket.close()
-            self._socket = self._opened()
-        body = memoryview(self._buffer)[start:have]
+            self._socket = self._connect()
+        body = memoryview(self._buffer)[start:received_bytes]
         if b" 200 " not in head[:15]:
             raise RuntimeError(bytes(body[:300]).decode(errors="replace"))
-        return body if length is not None else memoryview(_dechunked(bytes(body)))
+        return body if length is not None else memoryview(_join_chunks(bytes(body)))
 
-    def _received(self, have: int) -> int:
-        count = self._socket.recv_into(memoryview(self._buffer)[have:])
+    def _receive(self, received_bytes: int) -> int:
+        count = self._socket.recv_into(memoryview(self._buffer)[received_bytes:])
         if not count:
             raise ConnectionError("the server closed the connection")
         return count
 
-    def _ended(self, have: int) -> bool:
+    def _has_ended(self, received_bytes: int) -> bool:
         """Whether a chunked response is complete."""
-        return self._buffer.endswith(b"0\r\n\r\n", 0, have)
+        return self._buffer.endswith(b"0\r\n\r\n", 0, received_bytes)
 
 
 def content_length(head: bytes) -> int | None:
@@ -71,12 +77,12 @@ def content_length(head: bytes) -> int | None:
     return None
 
 
-def _dechunked(body: bytes) -> bytes:
-    found = b""
+def _join_chunks(body: bytes) -> bytes:
+    data = b""
     while body:
         size, _, body = body.partition(b"\r\n")
-        found, body = found + body[: int(size, 16)], body[int(size, 16) + 2 :]
-    return found
+        data, body = data + body[: int(size, 16)], body[int(size, 16) + 2 :]
+    return data
 
 
 def framed(operation: str, body: bytes) -> bytes:

@@ -38,11 +38,14 @@ from shardlane.telemetry import BatchMetrics
 
 SEQUENCE = 49_664_051_873_519_278_542_133_817_302_411_582_104_963_780_128_145_801_218
 ARRIVAL_S = round(time.time()) + 3_600
-"""An old record that is alone in its batch would count as a retry, which costs a write."""
+"""The records' arrival time, which is in the future so that no record looks old.
+
+An old record that is alone in its batch would count as a retry, which costs a write.
+"""
 IO_S = 0.010
 IO_WORKERS = 16
 MAX_RATIOS = {100: 1.5, 10_000: 1.0}
-"""By batch size, without the request to the table."""
+"""The limit for the CPU time ratio at each batch size, excluding the request to the table."""
 MAX_RECONNECT_RATIO = 5.0
 CONTEXT: Any = SimpleNamespace(get_remaining_time_in_millis=lambda: 30_000)
 
@@ -52,10 +55,10 @@ Invocation = Callable[[Event, Any], None]
 
 def event_of(records: int, keys: int) -> Event:
     """Returns an event in the format that an event source mapping delivers."""
-    return {"Records": [_entry(number, f"key-{number % keys}") for number in range(records)]}
+    return {"Records": [_build_entry(number, f"key-{number % keys}") for number in range(records)]}
 
 
-def _entry(number: int, key: str) -> dict[str, Any]:
+def _build_entry(number: int, key: str) -> dict[str, Any]:
     order = {"order": number, "customer": key, "cents": 4_200 + number, "note": "as discussed"}
     sequence = str(SEQUENCE + number * 7)
     return {
@@ -83,7 +86,10 @@ def decoding(
     same_handler: bool = False,
     table: str | None = None,
 ) -> tuple[Invocation, Invocation]:
-    """Both processors, each with the handler from its own documentation unless ``same_handler``."""
+    """Returns functions that invoke shardlane's and Powertools' processors to decode JSON.
+
+    Each uses the handler from its own documentation. With ``same_handler``, both use Powertools'.
+    """
 
     def handle(record: Record) -> None:
         record.json()
@@ -98,26 +104,28 @@ def decoding(
         )
         processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot))
         processor.metrics = BatchMetrics(lot.consumer, write=lambda line: None)
-    ours = _invocation(processor, handle_powertools if same_handler else handle)
-    theirs = _invocation(_powertools(), handle_powertools)
-    return (processor.entrypoint(ours) if entrypoint else ours), theirs
+    invoke = _build_invocation(processor, handle_powertools if same_handler else handle)
+    invoke_peer = _build_invocation(_create_powertools(), handle_powertools)
+    return (processor.entrypoint(invoke) if entrypoint else invoke), invoke_peer
 
 
 def waiting() -> tuple[Invocation, Invocation]:
-    """Both processors, with a handler that simulates 10 ms of I/O."""
+    """Returns a function to invoke each processor with a handler that simulates 10 ms of I/O."""
 
     def handle(record: object) -> None:
         time.sleep(IO_S)
 
-    ours = KeyedBatchProcessor(workers=IO_WORKERS)
-    return _invocation(ours, handle), _invocation(_powertools(), handle)
+    processor = KeyedBatchProcessor(workers=IO_WORKERS)
+    return _build_invocation(processor, handle), _build_invocation(_create_powertools(), handle)
 
 
-def _powertools() -> BatchProcessor:
+def _create_powertools() -> BatchProcessor:
     return BatchProcessor(event_type=EventType.KinesisDataStreams)
 
 
-def _invocation(processor: BasePartialBatchProcessor, handler: Callable[[Any], None]) -> Invocation:
+def _build_invocation(
+    processor: BasePartialBatchProcessor, handler: Callable[[Any], None]
+) -> Invocation:
     def invoke(event: Event, context: Any) -> None:
         response = process_partial_response(
             event=event, record_handler=handler, processor=processor, context=context
@@ -138,12 +146,12 @@ def compare(
     now_s: Callable[[], float] = time.process_time,
 ) -> Result:
     """Times ``calls`` invocations of each processor in turn, for ``rounds`` rounds."""
-    taken_s = [[_seconds(each, event, calls, now_s) for each in pair] for _ in range(rounds)]
-    ours_s, peer_s = zip(*taken_s, strict=True)
+    times_s = [[_time_calls(invoke, event, calls, now_s) for invoke in pair] for _ in range(rounds)]
+    ours_s, peer_s = zip(*times_s, strict=True)
     return Result(name, ours_s, peer_s, max_ratio)
 
 
-def _seconds(invoke: Invocation, event: Event, calls: int, now_s: Callable[[], float]) -> float:
+def _time_calls(invoke: Invocation, event: Event, calls: int, now_s: Callable[[], float]) -> float:
     began_s = now_s()
     for _ in range(calls):
         invoke(event, CONTEXT)
@@ -186,11 +194,14 @@ def measured(rounds: int) -> Sequence[Result]:
 
 
 def with_real_client(rounds: int) -> Sequence[Result]:
-    """CPU time excludes the wait for the table but includes every thread."""
-    with empty_tls_table() as warm, empty_tls_table(closes=True) as closing:
-        os.environ.update(closing)
+    """Measures the processor with the real DynamoDB client and a stub table.
+
+    CPU time excludes the wait for the table but includes every thread.
+    """
+    with empty_tls_table() as warm_table, empty_tls_table(closes=True) as closing_table:
+        os.environ.update(closing_table)
         reconnecting, _ = decoding(parks=True, entrypoint=True, table="parking")
-        os.environ.update(warm)
+        os.environ.update(warm_table)
         pair = decoding(parks=True, entrypoint=True, table="parking")
         results = [
             compare(
@@ -216,17 +227,17 @@ def with_real_client(rounds: int) -> Sequence[Result]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.processor", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
-    given = parser.parse_args()
-    if given.rounds < 2:
-        parser.error(f"--rounds must be at least 2, got {given.rounds}")
+    args = parser.parse_args()
+    if args.rounds < 2:
+        parser.error(f"--rounds must be at least 2, got {args.rounds}")
     with tempfile.TemporaryDirectory() as folder:
         # With this variable, the processor watches for timeouts as it does in Lambda.
         os.environ.update(AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
-        results = [*measured(given.rounds), *with_real_client(given.rounds)]
+        results = [*measured(args.rounds), *with_real_client(args.rounds)]
         print(HEADER, *results, "", sep="\n")
         with empty_tls_table() as table:
             os.environ.update(table)
-            print(*full_batches.report(max(2, given.rounds // 4), Path(folder)), sep="\n")
+            print(*full_batches.report(max(2, args.rounds // 4), Path(folder)), sep="\n")
     return 0 if all(result.met for result in results) else 1
 
 

@@ -28,46 +28,46 @@ _RECORD = b'"Data":"'
 
 def subscribed(port: int, request: bytes) -> socket.socket:
     """Opens a subscription, and returns its socket once the first frame has arrived."""
-    opened = socket.create_connection(("127.0.0.1", port), timeout=60)
-    opened.sendall(request)
-    received = b""
-    while b"initial-response" not in received:
-        part = opened.recv(65536)
+    connection = socket.create_connection(("127.0.0.1", port), timeout=60)
+    connection.sendall(request)
+    response = b""
+    while b"initial-response" not in response:
+        part = connection.recv(65536)
         if not part:
-            raise RuntimeError(f"a subscription ended at once: {received[:300]!r}")
-        received += part
-    opened.setblocking(False)
-    return opened
+            raise RuntimeError(f"a subscription ended at once: {response[:300]!r}")
+        response += part
+    connection.setblocking(False)
+    return connection
 
 
 def read(sockets: list[socket.socket], deliveries: int) -> list[tuple[float, bytes]]:
     """Reads until ``deliveries`` records have arrived. Returns each chunk with its time of
     receipt."""
-    selector, by_number = selectors.DefaultSelector(), {each.fileno(): each for each in sockets}
-    for number in by_number:
-        selector.register(number, selectors.EVENT_READ)
-    came: list[tuple[float, bytes]] = []
-    seen = 0
-    while seen < deliveries:
+    selector, sockets_by_fd = selectors.DefaultSelector(), {sock.fileno(): sock for sock in sockets}
+    for fd in sockets_by_fd:
+        selector.register(fd, selectors.EVENT_READ)
+    chunks: list[tuple[float, bytes]] = []
+    record_count = 0
+    while record_count < deliveries:
         ready = selector.select(SILENCE_S)
         if not ready:
             break
         for key, _ in ready:
-            data = by_number[key.fd].recv(65536)
-            came.append((time.time(), data))
-            seen += data.count(_RECORD)
+            data = sockets_by_fd[key.fd].recv(65536)
+            chunks.append((time.time(), data))
+            record_count += data.count(_RECORD)
             if not data:
                 selector.unregister(key.fd)
     selector.close()
-    return came
+    return chunks
 
 
 def ages_ms(came: list[tuple[float, bytes]]) -> list[float]:
     """Returns each record's delay. It assumes that a frame is small enough to arrive in one
     chunk."""
     return [
-        (at_s - float(base64.b64decode(part[: part.index(b'"')]))) * 1000
-        for at_s, data in came
+        (received_s - float(base64.b64decode(part[: part.index(b'"')]))) * 1000
+        for received_s, data in came
         for part in data.split(_RECORD)[1:]
     ]
 

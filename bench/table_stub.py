@@ -44,26 +44,26 @@ class _Table(BaseHTTPRequestHandler):
     def _query(self, request: Any) -> Any:
         values = request.get("ExpressionAttributeValues", {})
         items = self._partitions.get(values.get(":pk", {}).get("S"), [])
-        start = bisect_right(items, values.get(":after", {}).get("S", ""), key=_sort_key)
+        start = bisect_right(items, values.get(":after", {}).get("S", ""), key=_get_sort_key)
         page = items[start : start + request.get("Limit", len(items))]
         return {"Count": len(page), "Items": page, "ScannedCount": len(page)}
 
     def _batch_get(self, request: Any) -> Any:
-        ((table, wanted),) = request["RequestItems"].items()
-        sort_keys = set(map(_sort_key, wanted["Keys"]))
-        items = self._partitions.get(wanted["Keys"][0]["pk"]["S"], [])
-        return {"Responses": {table: [each for each in items if _sort_key(each) in sort_keys]}}
+        ((table, table_request),) = request["RequestItems"].items()
+        sort_keys = set(map(_get_sort_key, table_request["Keys"]))
+        items = self._partitions.get(table_request["Keys"][0]["pk"]["S"], [])
+        return {"Responses": {table: [item for item in items if _get_sort_key(item) in sort_keys]}}
 
     def log_message(self, *args: Any, **kwargs: Any) -> None:
-        """Keep the benchmark's output readable."""
+        """Discard the request log, to keep the benchmark's output readable."""
 
 
-def _sort_key(item: Item) -> str:
+def _get_sort_key(item: Item) -> str:
     return str(item["sk"]["S"])
 
 
-def _tls(bundle: Path) -> ssl.SSLContext:
-    """Write botocore's root certificates and the stub's own to ``bundle``."""
+def _create_tls_context(bundle: Path) -> ssl.SSLContext:
+    """Return the stub's TLS context, and write its certificate and botocore's to ``bundle``."""
     from botocore.httpsession import DEFAULT_CA_BUNDLE
 
     from shardlane_lab.kinesis.server import made_tls
@@ -77,7 +77,7 @@ def _tls(bundle: Path) -> ssl.SSLContext:
 def _serve(parent: Connection, partitions: Partitions, bundle: Path | None, closes: bool) -> None:
     server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_Table, partitions, closes))
     if bundle is not None:
-        server.socket = _tls(bundle).wrap_socket(server.socket, server_side=True)
+        server.socket = _create_tls_context(bundle).wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     parent.send(server.server_port)
     parent.poll(None)  # It returns when the parent closes the pipe.
@@ -89,7 +89,10 @@ def empty_table() -> AbstractContextManager[dict[str, str]]:
 
 @contextmanager
 def empty_tls_table(*, closes: bool = False) -> Iterator[dict[str, str]]:
-    """With ``closes``, every request needs a new connection."""
+    """Serve an empty table over TLS, and yield the AWS environment variables for it.
+
+    With ``closes``, every request needs a new connection.
+    """
     with tempfile.TemporaryDirectory() as folder:
         bundle = Path(folder) / "bundle.pem"
         with table_of({}, bundle, closes=closes) as variables:
@@ -100,16 +103,21 @@ def empty_tls_table(*, closes: bool = False) -> Iterator[dict[str, str]]:
 def table_of(
     partitions: Partitions, bundle: Path | None = None, *, closes: bool = False
 ) -> Iterator[dict[str, str]]:
-    """Yield the AWS variables for the stub. Its CPU time is spent in a process of its own."""
+    """Start the stub and yield the AWS environment variables for it.
+
+    It runs in a separate process, so that its CPU time is not measured.
+    """
     spawn = get_context("spawn")
-    ours, theirs = spawn.Pipe()
-    process = spawn.Process(target=_serve, args=(theirs, partitions, bundle, closes), daemon=True)
-    with theirs:
+    parent_end, child_end = spawn.Pipe()
+    process = spawn.Process(
+        target=_serve, args=(child_end, partitions, bundle, closes), daemon=True
+    )
+    with child_end:
         process.start()
     scheme = "http" if bundle is None else "https"
-    with ours:
+    with parent_end:
         yield {
-            "AWS_ENDPOINT_URL_DYNAMODB": f"{scheme}://127.0.0.1:{ours.recv()}",
+            "AWS_ENDPOINT_URL_DYNAMODB": f"{scheme}://127.0.0.1:{parent_end.recv()}",
             "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS": "false",
             "AWS_ACCESS_KEY_ID": "local",
             "AWS_SECRET_ACCESS_KEY": "local",

@@ -17,13 +17,15 @@ server."""
 def parser(description: str) -> argparse.ArgumentParser:
     """Returns a parser for the arguments that all readers take, including those in other
     languages."""
-    made = argparse.ArgumentParser(description=description.partition("\n")[0])
-    made.add_argument("kinesis", help="endpoint")
-    made.add_argument("dynamodb", help="endpoint")
-    made.add_argument("stream")
-    made.add_argument("count", type=int, help="of different records, after which it ends")
-    made.add_argument("mode", choices=("polling", "fan-out"))
-    made.add_argument("application", help="its lease table and its registered consumer")
-    made.add_argument("--interval", type=float, default=POLL_S, help="seconds between polls")
-    made.add_argument("--timed", action="store_true", help="print when each record came")
-    return made
+    reader_parser = argparse.ArgumentParser(description=description.partition("\n")[0])
+    reader_parser.add_argument("kinesis", help="endpoint")
+    reader_parser.add_argument("dynamodb", help="endpoint")
+    reader_parser.add_argument("stream")
+    reader_parser.add_argument("count", type=int, help="of different records, after which it ends")
+    reader_parser.add_argument("mode", choices=("polling", "fan-out"))
+    reader_parser.add_argument("application", help="its lease table and its registered consumer")
+    reader_parser.add_argument(
+        "--interval", type=float, default=POLL_S, help="seconds between polls"
+    )
+    reader_parser.add_argument("--timed", action="store_true", help="print when each record came")
+    return reader_parser

@@ -14,11 +14,11 @@ from bench.peers.printed import Printed
 
 
 async def main() -> None:
-    given = parser(__doc__).parse_args()
-    printed = Printed(given.count, timed=given.timed)
+    args = parser(__doc__).parse_args()
+    printer = Printed(args.count, timed=args.timed)
     consumer = Consumer(
-        given.stream,
-        endpoint_url=given.kinesis,
+        args.stream,
+        endpoint_url=args.kinesis,
         region_name="us-east-1",
         processor=StringProcessor(),
         record_limit=10_000,
@@ -29,8 +29,8 @@ async def main() -> None:
         while True:
             async for payload in consumer:
                 number, key, _ = payload.split(" ", 2)
-                if printed.record(number, key):
-                    printed.flush()
+                if printer.record(number, key):
+                    printer.flush()
                     return
 
 

@@ -30,23 +30,23 @@ class Bare:
         self._lock = threading.Lock()
 
     def poll(self) -> None:
-        iterators = {shard: self._iterator(shard) for shard in self._shards()}
+        iterators = {shard: self._get_iterator(shard) for shard in self._list_shards()}
         due_s = dict.fromkeys(iterators, 0.0)
         while True:
             for shard, iterator in iterators.items():
                 time.sleep(max(0.0, due_s[shard] - time.monotonic()))
                 due_s[shard] = time.monotonic() + self._interval_s
-                answer = self._client.get_records(ShardIterator=iterator, Limit=10_000)
-                iterators[shard] = answer["NextShardIterator"]
-                self._print(answer["Records"])
-                if answer["MillisBehindLatest"]:
+                response = self._client.get_records(ShardIterator=iterator, Limit=10_000)
+                iterators[shard] = response["NextShardIterator"]
+                self._print(response["Records"])
+                if response["MillisBehindLatest"]:
                     due_s[shard] = 0.0
 
     def subscribe(self) -> None:
-        arn = self._consumer()
+        arn = self._register_consumer()
         threads = [
             threading.Thread(target=self._read, args=(arn, shard), daemon=True)
-            for shard in self._shards()
+            for shard in self._list_shards()
         ]
         for thread in threads:
             thread.start()
@@ -54,10 +54,10 @@ class Bare:
             thread.join()
 
     def _read(self, arn: str, shard: str) -> None:
-        answer = self._client.subscribe_to_shard(
+        response = self._client.subscribe_to_shard(
             ConsumerARN=arn, ShardId=shard, StartingPosition={"Type": "TRIM_HORIZON"}
         )
-        for event in answer["EventStream"]:
+        for event in response["EventStream"]:
             self._print(event["SubscribeToShardEvent"]["Records"])
 
     def _print(self, records: Iterable[dict[str, Any]]) -> None:
@@ -67,37 +67,40 @@ class Bare:
                     self._printed.flush()
                     os._exit(0)  # The other threads are blocked on the network.
 
-    def _shards(self) -> list[str]:
+    def _list_shards(self) -> list[str]:
         return [
-            each["ShardId"] for each in self._client.list_shards(StreamName=self._stream)["Shards"]
+            shard["ShardId"]
+            for shard in self._client.list_shards(StreamName=self._stream)["Shards"]
         ]
 
-    def _iterator(self, shard: str) -> str:
-        answer = self._client.get_shard_iterator(
+    def _get_iterator(self, shard: str) -> str:
+        response = self._client.get_shard_iterator(
             StreamName=self._stream, ShardId=shard, ShardIteratorType="TRIM_HORIZON"
         )
-        return str(answer["ShardIterator"])
+        return str(response["ShardIterator"])
 
-    def _consumer(self) -> str:
+    def _register_consumer(self) -> str:
         """Registers a stream consumer, and returns its ARN once it is ACTIVE."""
-        described = self._client.describe_stream_summary(StreamName=self._stream)
-        stream_arn = described["StreamDescriptionSummary"]["StreamARN"]
-        made = self._client.register_stream_consumer(StreamARN=stream_arn, ConsumerName=self._name)
-        arn = str(made["Consumer"]["ConsumerARN"])
+        summary = self._client.describe_stream_summary(StreamName=self._stream)
+        stream_arn = summary["StreamDescriptionSummary"]["StreamARN"]
+        registration = self._client.register_stream_consumer(
+            StreamARN=stream_arn, ConsumerName=self._name
+        )
+        arn = str(registration["Consumer"]["ConsumerARN"])
         while True:
-            told = self._client.describe_stream_consumer(ConsumerARN=arn)
-            if told["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
+            description = self._client.describe_stream_consumer(ConsumerARN=arn)
+            if description["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
                 return arn
             time.sleep(0.1)
 
 
 def main() -> int:
-    given = parser(__doc__).parse_args()
-    bare = Bare(given)
-    if given.mode == "polling":
-        bare.poll()
+    args = parser(__doc__).parse_args()
+    reader = Bare(args)
+    if args.mode == "polling":
+        reader.poll()
     else:
-        bare.subscribe()
+        reader.subscribe()
     return 0
 
 

@@ -64,11 +64,13 @@ class Peer:
 
 
 def _run(folder: Path, *command: str) -> None:
-    done = subprocess.run(
+    process = subprocess.run(
         command, cwd=folder, capture_output=True, text=True, check=False, timeout=BUILT_WITHIN_S
     )
-    if done.returncode:
-        raise RuntimeError(f"`{' '.join(command)}` failed: {(done.stdout + done.stderr)[-2000:]}")
+    if process.returncode:
+        raise RuntimeError(
+            f"`{' '.join(command)}` failed: {(process.stdout + process.stderr)[-2000:]}"
+        )
 
 
 # --- the Kinesis Client Library ---------------------------------------------------------------
@@ -83,9 +85,9 @@ def build_kcl() -> None:
 
 
 def kcl(where: Where, mode: str, most_per_read: int | None = None) -> list[str | Path]:
-    """``most_per_read`` limits the records per GetRecords call."""
+    """Returns the KCL reader's command. ``most_per_read`` limits the records per GetRecords."""
     target = KCL / "target"
-    more = [] if most_per_read is None else [str(most_per_read)]
+    limit_arguments = [] if most_per_read is None else [str(most_per_read)]
     return [
         "java",
         "-Xmx512m",
@@ -93,8 +95,8 @@ def kcl(where: Where, mode: str, most_per_read: int | None = None) -> list[str |
         "-cp",
         f"{target / 'kcl-peer.jar'}:{target / 'lib'}/*",
         "peer.KclPeer",
-        *_told(where, mode),
-        *more,
+        *_build_arguments(where, mode),
+        *limit_arguments,
     ]
 
 
@@ -108,7 +110,7 @@ def build_harlow() -> None:
 
 
 def harlow(where: Where, mode: str) -> list[str | Path]:
-    return [HARLOW / "bin/harlow", *_told(where, mode)]
+    return [HARLOW / "bin/harlow", *_build_arguments(where, mode)]
 
 
 # --- lifion-kinesis ---------------------------------------------------------------------------
@@ -120,10 +122,10 @@ def find_lifion() -> None:
 
 
 def lifion(where: Where, mode: str) -> list[str | Path]:
-    """The script prints payloads, and always reads the stream "orders"."""
+    """Returns the lifion reader's command. It prints the payloads of the "orders" stream only."""
     scripts: list[str | Path] = ["-r", JAVASCRIPT / "dns.cjs", JAVASCRIPT / "lifion.cjs"]
-    told = [where.kinesis, where.dynamodb, str(where.count), mode, where.application]
-    return ["node", *scripts, *told]
+    arguments = [where.kinesis, where.dynamodb, str(where.count), mode, where.application]
+    return ["node", *scripts, *arguments]
 
 
 # --- ruststream-kinesis -----------------------------------------------------------------------
@@ -136,19 +138,19 @@ def build_ruststream() -> None:
 
 
 def ruststream(where: Where, mode: str) -> list[str | Path]:
-    return [RUSTSTREAM / "target/release/ruststream-peer", *_told(where, mode)]
+    return [RUSTSTREAM / "target/release/ruststream-peer", *_build_arguments(where, mode)]
 
 
-# --- this repository's ------------------------------------------------------------------------
+# --- this repository's readers ----------------------------------------------------------------
 
 
 def ours(where: Where, mode: str, *options: str) -> list[str | Path]:
-    return [sys.executable, "-m", "bench.peers.ours", *_told(where, mode), *options]
+    return [sys.executable, "-m", "bench.peers.ours", *_build_arguments(where, mode), *options]
 
 
 def bare(where: Where, mode: str, *options: str) -> list[str | Path]:
     """Returns the command of the baseline reader, which uses only boto3."""
-    return [sys.executable, "-m", "bench.peers.bare", *_told(where, mode), *options]
+    return [sys.executable, "-m", "bench.peers.bare", *_build_arguments(where, mode), *options]
 
 
 def find_kcl_rs() -> None:
@@ -157,7 +159,7 @@ def find_kcl_rs() -> None:
 
 
 def ours_on_kcl(where: Where, mode: str) -> list[str | Path]:
-    return [sys.executable, "-m", "bench.peers.ours_on_kcl", *_told(where, mode)]
+    return [sys.executable, "-m", "bench.peers.ours_on_kcl", *_build_arguments(where, mode)]
 
 
 CLIENTS = ROOT / ".venv/clients/bin/python"
@@ -169,16 +171,16 @@ def find_async_kinesis() -> None:
 
 
 def async_kinesis(where: Where, mode: str) -> list[str | Path]:
-    return [CLIENTS, "-m", "bench.peers.async_kinesis", *_told(where, mode)]
+    return [CLIENTS, "-m", "bench.peers.async_kinesis", *_build_arguments(where, mode)]
 
 
 def kcl_rs(where: Where, mode: str) -> list[str | Path]:
-    return [sys.executable, "-m", "bench.peers.kcl_rs", *_told(where, mode)]
+    return [sys.executable, "-m", "bench.peers.kcl_rs", *_build_arguments(where, mode)]
 
 
-def _told(where: Where, mode: str) -> list[str]:
-    place = [where.kinesis, where.dynamodb, where.stream]
-    return [*place, str(where.count), mode, where.application]
+def _build_arguments(where: Where, mode: str) -> list[str]:
+    location = [where.kinesis, where.dynamodb, where.stream]
+    return [*location, str(where.count), mode, where.application]
 
 
 KCL_RS = Peer("kcl-rs", POLLING, (), find_kcl_rs, kcl_rs)
@@ -192,6 +194,7 @@ PEERS = (
     Peer("harlow", POLLING, ("go",), build_harlow, harlow),
     Peer("ruststream", POLLING, ("cargo",), build_ruststream, ruststream),
     Peer("lifion", POLLING, ("node",), find_lifion, lifion),
-    # lifion loses frames that it reads together, which a gap of 5 ms allows on a busy machine.
+    # Send frames 100 ms apart, because lifion loses frames that it reads together. With a gap of
+    # 5 ms, that happens on a busy machine.
     Peer("lifion", FAN_OUT, ("node",), find_lifion, lifion, frame_gap_ms=100.0),
 )

@@ -53,7 +53,7 @@ def try_hand_over() -> tuple[bool, str]:
         stream = Stream.create(local_client("kinesis", kinesis.endpoint, REGION), STREAM, SHARDS)
         stream.put(RECORDS // 2, per_s=PER_S)
         where = Where(kinesis.endpoint, services.endpoint, STREAM, RECORDS, TABLE)
-        return _three_turns(stream, services.client("dynamodb"), where)
+        return _run_three_turns(stream, services.client("dynamodb"), where)
 
 
 def try_restart() -> tuple[bool, str]:
@@ -64,78 +64,83 @@ def try_restart() -> tuple[bool, str]:
         stream.put(RECORDS // 2, per_s=PER_S)
         where = Where(kinesis.endpoint, services.endpoint, STREAM, RECORDS, "restart")
         command = ours_on_kcl(where, POLLING)
-        first = _in_the_middle(command)
+        first = _read_partway(command)
         stream.split(FIRST_SHARD)
         stream.put(RECORDS // 2, per_s=PER_S)
-        second = _until_all_seen(stream, command, first)
+        second = _read_remaining(stream, command, first)
         verdict = judged(stream.puts, [*first, *second])
         return verdict.holds, f"{verdict}; {len(first)} before the restart, {len(second)} after it"
 
 
-def _three_turns(stream: Stream, dynamodb: Any, where: Where) -> tuple[bool, str]:
-    first = _in_the_middle(kcl(where, POLLING, FIRST_READ))
+def _run_three_turns(stream: Stream, dynamodb: Any, where: Where) -> tuple[bool, str]:
+    first = _read_partway(kcl(where, POLLING, FIRST_READ))
     _add_foreign_column(dynamodb)
-    before = _rows(dynamodb)
-    second = _while_split(stream, where)
-    changed = sorted(_changed(before, _rows(dynamodb)))
-    third = _until_all_seen(stream, kcl(where, POLLING), [*first, *second])
+    before = _scan_rows(dynamodb)
+    second = _read_across_split(stream, where)
+    changes = sorted(_find_changes(before, _scan_rows(dynamodb)))
+    third = _read_remaining(stream, kcl(where, POLLING), [*first, *second])
     verdict = judged(stream.puts, [*first, *second, *third])
-    told = (
+    summary = (
         f"{verdict}; the library {len(first)}, ours {len(second)}, the library {len(third)}; "
-        f"{len(before)} rows, foreign attributes changed: {', '.join(changed) or 'none'}"
+        f"{len(before)} rows, foreign attributes changed: {', '.join(changes) or 'none'}"
     )
-    return verdict.holds and not changed, told
+    return verdict.holds and not changes, summary
 
 
-def _in_the_middle(command: list[Any]) -> list[str]:
+def _read_partway(command: list[Any]) -> list[str]:
     """Runs a reader, and stops it before it has read all records."""
     with running(Program(command)) as program:
         program.wait_for_lines(RECORDS // 8, PATIENCE_S)
-        return _stopped(program)
+        return _stop(program)
 
 
-def _while_split(stream: Stream, where: Where) -> list[str]:
+def _read_across_split(stream: Stream, where: Where) -> list[str]:
     """Runs the shardlane worker across a split, and stops it before the last records are put."""
     with running(Program(ours(where, POLLING, "--leases", "dynamodb"))) as program:
         program.wait_for_lines(1, PATIENCE_S)
         stream.split(FIRST_SHARD)
         stream.put(RECORDS // 4, per_s=PER_S)
         program.wait_for_lines(RECORDS // 4, PATIENCE_S)
-        lines = _stopped(program)
+        lines = _stop(program)
     stream.put(RECORDS // 4, per_s=PER_S)
     return lines
 
 
-def _stopped(program: Program) -> list[str]:
+def _stop(program: Program) -> list[str]:
     program.end_input()
     program.wait(PATIENCE_S)
     return program.lines()
 
 
-def _until_all_seen(stream: Stream, command: list[Any], before: list[str]) -> list[str]:
+def _read_remaining(stream: Stream, command: list[Any], earlier_lines: list[str]) -> list[str]:
     with running(Program(command)) as program:
-        wanted = {put.sequence_number for put in stream.puts} - set(_names(before))
+        expected_numbers = {put.sequence_number for put in stream.puts} - set(
+            _parse_sequence_numbers(earlier_lines)
+        )
         deadline_s = time.monotonic() + PATIENCE_S
-        while wanted - set(_names(program.lines())) and time.monotonic() < deadline_s:
+        while (
+            expected_numbers - set(_parse_sequence_numbers(program.lines()))
+            and time.monotonic() < deadline_s
+        ):
             time.sleep(0.5)
-        return _stopped(program)
+        return _stop(program)
 
 
-def _names(lines: list[str]) -> Iterator[str]:
+def _parse_sequence_numbers(lines: list[str]) -> Iterator[str]:
     return (line.split(" ", 1)[0] for line in lines)
 
 
 # --- the table --------------------------------------------------------------------------------
 
 
-def _rows(dynamodb: Any) -> Rows:
+def _scan_rows(dynamodb: Any) -> Rows:
     items = dynamodb.scan(TableName=TABLE, ConsistentRead=True)["Items"]
     return {item["leaseKey"]["S"]: item for item in items}
 
 
 def _add_foreign_column(dynamodb: Any) -> None:
     """Adds an attribute that shardlane does not know, as a later KCL version might."""
-    for key in _rows(dynamodb):
+    for key in _scan_rows(dynamodb):
         dynamodb.update_item(
             TableName=TABLE,
             Key={"leaseKey": {"S": key}},
@@ -144,18 +149,18 @@ def _add_foreign_column(dynamodb: Any) -> None:
         )
 
 
-def _changed(before: Rows, after: Rows) -> Iterator[str]:
+def _find_changes(before: Rows, after: Rows) -> Iterator[str]:
     """Yields the rows that were deleted, and the attributes that changed although they must not."""
     for key, item in before.items():
-        now = after.get(key)
-        if now is None:
+        new_item = after.get(key)
+        if new_item is None:
             yield key
             continue
         is_lease = item.get("entityType", {"S": "LEASE"})["S"] == "LEASE"
-        for name in item.keys() | now.keys():
+        for name in item.keys() | new_item.keys():
             if is_lease and name in OURS_TO_CHANGE:
                 continue
-            if item.get(name) != now.get(name):
+            if item.get(name) != new_item.get(name):
                 yield f"{key}.{name}"
 
 

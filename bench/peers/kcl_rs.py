@@ -11,7 +11,7 @@ from bench.peers.printed import Printed
 
 given = parser(__doc__).parse_args()
 printed = Printed(given.count, timed=given.timed)
-# The scheduler's endpoint_url argument would apply to all services.
+# Set each service's endpoint, because the scheduler's endpoint_url would apply to all services.
 os.environ["AWS_ENDPOINT_URL_KINESIS"] = given.kinesis
 os.environ["AWS_ENDPOINT_URL_DYNAMODB"] = os.environ["AWS_ENDPOINT_URL_CLOUDWATCH"] = given.dynamodb
 
@@ -21,15 +21,15 @@ class Printer(RecordProcessorBase):  # type: ignore[misc]
         """Does nothing, because this processor needs no setup."""
 
     def process_records(self, process_records_input: object) -> None:
-        told = process_records_input
-        for record in told.records:  # type: ignore[attr-defined]
+        batch = process_records_input
+        for record in batch.records:  # type: ignore[attr-defined]
             if printed.record(record.sequence_number, record.partition_key):
                 printed.flush()
                 os._exit(0)  # A graceful shutdown takes half a minute.
-        told.checkpointer.checkpoint()  # type: ignore[attr-defined]
+        batch.checkpointer.checkpoint()  # type: ignore[attr-defined]
 
     def lease_lost(self, lease_lost_input: object) -> None:
-        """Another worker continues with the shard."""
+        """Does nothing, because another worker continues with the shard."""
 
     def shard_ended(self, shard_ended_input: object) -> None:
         shard_ended_input.checkpointer.checkpoint()  # type: ignore[attr-defined]

@@ -33,13 +33,16 @@ from shardlane.consumer import (
 
 
 def subscription(given: argparse.Namespace) -> Subscription:
-    pacing = Source.polling(given.interval).pacing  # Its module differs in a baseline.
+    # Get the pacing from a source, because a baseline commit has its class in another module.
+    pacing = Source.polling(given.interval).pacing
     polling = Source(pacing=replace(pacing, bytes_per_s=ENOUGH_BYTES_PER_S))
-    shared = DynamoDBLeaseStore(given.application, endpoint_url=given.dynamodb, region_name=REGION)
+    lease_store = DynamoDBLeaseStore(
+        given.application, endpoint_url=given.dynamodb, region_name=REGION
+    )
     return Subscription(
         given.stream,
         source=polling if given.mode == "polling" else Source.fan_out(given.application),
-        leases=shared if given.leases == "dynamodb" else MemoryLeaseStore(),
+        leases=lease_store if given.leases == "dynamodb" else MemoryLeaseStore(),
         start=Position.horizon(),
         kinesis=Boto3Kinesis(endpoint_url=given.kinesis, region_name=REGION),
         tuning=Tuning(timings=LeaseTimings(listing_s=5.0)),
@@ -77,7 +80,7 @@ class Handlers:
 
     def run(self, kind: str, lanes: int) -> Coroutine[Any, Any, RunResult]:
         if kind == "batch":
-            # A baseline may lack this argument.
+            # Pass `workers` only when needed, because a baseline commit may not accept it.
             options: dict[str, Any] = {"workers": lanes} if lanes > 1 else {}
             return self._subscription.run_batches(self.of_batch, size=self._batch_size, **options)
         handler = self.on_loop if kind == "async" else self.in_thread
@@ -96,19 +99,19 @@ def stop_with_input(subscription: Subscription) -> None:
 
 
 async def main() -> int:
-    asking = parser(__doc__)
-    asking.add_argument("--leases", choices=("memory", "dynamodb"), default="memory")
-    asking.add_argument("--handler", choices=("async", "thread", "batch"), default="async")
-    asking.add_argument("--lanes", type=int, default=1)
-    asking.add_argument("--batch-size", type=int, default=1_000)
-    asking.add_argument("--work-ms", type=float, default=0.0)
-    given = asking.parse_args()
-    reading = subscription(given)
-    handlers = Handlers(given, reading)
-    threading.Thread(target=stop_with_input, args=(reading,), daemon=True).start()
-    ending = await handlers.run(given.handler, given.lanes)
+    reader_parser = parser(__doc__)
+    reader_parser.add_argument("--leases", choices=("memory", "dynamodb"), default="memory")
+    reader_parser.add_argument("--handler", choices=("async", "thread", "batch"), default="async")
+    reader_parser.add_argument("--lanes", type=int, default=1)
+    reader_parser.add_argument("--batch-size", type=int, default=1_000)
+    reader_parser.add_argument("--work-ms", type=float, default=0.0)
+    args = reader_parser.parse_args()
+    worker = subscription(args)
+    handlers = Handlers(args, worker)
+    threading.Thread(target=stop_with_input, args=(worker,), daemon=True).start()
+    result = await handlers.run(args.handler, args.lanes)
     handlers.flush()
-    return 0 if ending.is_clean else 1
+    return 0 if result.is_clean else 1
 
 
 if __name__ == "__main__":

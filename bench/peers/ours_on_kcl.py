@@ -24,35 +24,35 @@ POLICY = {ValueError: FailurePolicy.stop(attempts=1), Exception: FailurePolicy.d
 
 
 def main() -> int:
-    given = parser(__doc__).parse_args()
-    printed, enough = Printed(given.count), threading.Event()
+    args = parser(__doc__).parse_args()
+    printer, stop_event = Printed(args.count), threading.Event()
     failures: Counter[str] = Counter()
 
     def handle(record: Record) -> None:
         number = record.sequence_number
-        place = int(record.data.split()[0])
-        if place % 500 == 0 and failures[number] < FAILURES:
+        index = int(record.data.split()[0])
+        if index % 500 == 0 and failures[number] < FAILURES:
             failures[number] += 1
             raise ValueError("not yet")
-        if printed.record(number, record.partition_key or ""):
-            enough.set()
-        if place % 997 == 0:
+        if printer.record(number, record.partition_key or ""):
+            stop_event.set()
+        if index % 997 == 0:
             raise TypeError("never")
 
     def stop_with_input() -> None:
         while os.read(0, 1 << 16):
             pass
-        enough.set()
+        stop_event.set()
 
     os.environ |= {
-        "AWS_ENDPOINT_URL_KINESIS": given.kinesis,
-        "AWS_ENDPOINT_URL_DYNAMODB": given.dynamodb,
-        "AWS_ENDPOINT_URL_CLOUDWATCH": given.dynamodb,
+        "AWS_ENDPOINT_URL_KINESIS": args.kinesis,
+        "AWS_ENDPOINT_URL_DYNAMODB": args.dynamodb,
+        "AWS_ENDPOINT_URL_CLOUDWATCH": args.dynamodb,
     }
     scheduler = kcl_rs.Scheduler(
-        given.stream,
-        given.application,
-        lambda: KeyedRecordProcessor(given.stream, handle, workers=4, on_failure=POLICY),
+        args.stream,
+        args.application,
+        lambda: KeyedRecordProcessor(args.stream, handle, workers=4, on_failure=POLICY),
         region=REGION,
         initial_position="TRIM_HORIZON",
         retrieval_mode="POLLING",
@@ -61,10 +61,10 @@ def main() -> int:
     )
     threading.Thread(target=stop_with_input, daemon=True).start()
     scheduler.start()
-    enough.wait()
+    stop_event.wait()
     stop()
     scheduler.shutdown()
-    printed.flush()
+    printer.flush()
     return 0
 
 

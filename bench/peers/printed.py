@@ -25,9 +25,9 @@ class Printed:
 
     def record(self, sequence_number: str, key: str) -> bool:
         """Queues a record's line, and returns whether ``count`` distinct records have been seen."""
-        came = f" {time.time() * 1000:.3f}" if self._timed else ""
+        timestamp = f" {time.time() * 1000:.3f}" if self._timed else ""
         # This takes no lock, because contention for it would dominate the measurement.
-        self._held.append(f"{sequence_number} {key}{came}\n")
+        self._held.append(f"{sequence_number} {key}{timestamp}\n")
         self._seen.add(sequence_number)
         return len(self._seen) >= self._count
 

@@ -65,7 +65,10 @@ class Program:
             self._more.notify_all()
 
     def wait_for_lines(self, count: int, patience_s: float) -> None:
-        """Raises ``RuntimeError`` unless ``count`` lines arrive within ``patience_s``."""
+        """Waits for ``count`` lines of output.
+
+        Raises ``RuntimeError`` unless ``count`` lines arrive within ``patience_s``.
+        """
         with self._more:
             self._more.wait_for(lambda: self._lines >= count or self._ended, patience_s)
             if self._lines < count:
@@ -73,14 +76,14 @@ class Program:
 
     def wait(self, patience_s: float) -> None:
         """Waits for the process to exit. Raises ``RuntimeError`` if it fails or times out."""
-        reaped_s = _cpu_of_ended_s()
+        cpu_before_s = _read_children_cpu_s()
         try:
             code = self._process.wait(patience_s)
         except subprocess.TimeoutExpired:
             raise RuntimeError(
                 f"did not end within {patience_s:g} s, after {self._lines} lines: {self.errors()}"
             ) from None
-        self._cpu_s = _cpu_of_ended_s() - reaped_s
+        self._cpu_s = _read_children_cpu_s() - cpu_before_s
         self._reading.join()
         if code:
             raise RuntimeError(f"ended with {code} after {self._lines} lines: {self.errors()}")
@@ -108,14 +111,14 @@ class Program:
         there was only one chunk."""
         if len(self._chunks) < 2:
             raise RuntimeError(f"printed its {self._lines} lines at once: put more records")
-        return self._later() / self.reading_s()
+        return self._count_later_lines() / self.reading_s()
 
     def lines_per_cpu_s(self) -> float:
         """Returns the lines per CPU second from the first chunk until the exit. Unlike
         ``lines_per_s``, this is comparable on a busy machine."""
-        return self._later() / max(self._cpu_s - self._cpu_at_first_s, _LEAST_CPU_S)
+        return self._count_later_lines() / max(self._cpu_s - self._cpu_at_first_s, _LEAST_CPU_S)
 
-    def _later(self) -> int:
+    def _count_later_lines(self) -> int:
         return self._lines - self._chunks[0][1].count(b"\n")
 
     def first_line_s(self) -> float:
@@ -125,8 +128,8 @@ class Program:
     def errors(self) -> str:
         """Returns the end of the process's standard error output."""
         size = os.fstat(self._errors.fileno()).st_size
-        told = os.pread(self._errors.fileno(), _ERRORS_SHOWN, max(0, size - _ERRORS_SHOWN))
-        return told.decode(errors="replace").strip() or "and said nothing"
+        tail = os.pread(self._errors.fileno(), _ERRORS_SHOWN, max(0, size - _ERRORS_SHOWN))
+        return tail.decode(errors="replace").strip() or "and said nothing"
 
     def close(self) -> None:
         if self._process.poll() is None:
@@ -139,9 +142,9 @@ class Program:
         self._open.close()
 
 
-def _cpu_of_ended_s() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
+def _read_children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 @contextlib.contextmanager

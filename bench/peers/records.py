@@ -40,23 +40,28 @@ class Stream:
         """Puts ``count`` records in calls of ``per_put``. Raises ``RuntimeError`` if an entry is
         rejected, because retrying it would change the order."""
         started_s, first = time.monotonic(), len(self.puts)
-        while (done := len(self.puts) - first) < count:
+        while (sent_count := len(self.puts) - first) < count:
             if per_s is not None:
-                time.sleep(max(0.0, started_s + done / per_s - time.monotonic()))
-            self._put_some(min(per_put, count - done))
+                time.sleep(max(0.0, started_s + sent_count / per_s - time.monotonic()))
+            self._put_some(min(per_put, count - sent_count))
 
     def _put_some(self, count: int) -> None:
-        named = [(n, f"key-{n % self.keys}") for n in range(len(self.puts), len(self.puts) + count)]
-        entries = [{"Data": payload(n, key), "PartitionKey": key} for n, key in named]
+        numbered_keys = [
+            (index, f"key-{index % self.keys}")
+            for index in range(len(self.puts), len(self.puts) + count)
+        ]
+        entries = [
+            {"Data": payload(index, key), "PartitionKey": key} for index, key in numbered_keys
+        ]
         sent_ms = time.time() * 1000
-        answer = self.client.put_records(StreamName=self.name, Records=entries)
-        if answer["FailedRecordCount"]:
-            raise RuntimeError(f"{answer['FailedRecordCount']} of {count} records were refused")
-        for (number, key), entry in zip(named, answer["Records"], strict=True):
+        response = self.client.put_records(StreamName=self.name, Records=entries)
+        if response["FailedRecordCount"]:
+            raise RuntimeError(f"{response['FailedRecordCount']} of {count} records were refused")
+        for (number, key), entry in zip(numbered_keys, response["Records"], strict=True):
             self.puts.append(Put(number, key, entry["SequenceNumber"], sent_ms))
 
     def put_one_into_each_shard(self) -> None:
-        """Addresses each shard by its first hash key."""
+        """Puts one record into each shard, using the shard's first hash key."""
         shards = self.client.list_shards(StreamName=self.name)["Shards"]
         for number, shard in enumerate(shards):
             self.client.put_record(
@@ -69,7 +74,7 @@ class Stream:
     def split(self, shard_id: str) -> None:
         """Splits a shard in the middle of its hash key range."""
         shards = self.client.list_shards(StreamName=self.name)["Shards"]
-        (shard,) = [each for each in shards if each["ShardId"] == shard_id]
+        (shard,) = [candidate for candidate in shards if candidate["ShardId"] == shard_id]
         first, last = (
             int(shard["HashKeyRange"][f"{end}HashKey"]) for end in ("Starting", "Ending")
         )
@@ -102,9 +107,9 @@ class Verdict:
         return not (self.missing or self.out_of_order or self.strangers)
 
     def __str__(self) -> str:
-        twice = self.records - self.different
+        duplicates = self.records - self.different
         return (
-            f"{self.different} records, {twice} twice, {self.missing} missing, "
+            f"{self.different} records, {duplicates} twice, {self.missing} missing, "
             f"{self.out_of_order} out of their key's order"
             + (f", {self.strangers} unknown" if self.strangers else "")
         )
@@ -112,26 +117,26 @@ class Verdict:
 
 def judged(puts: Iterable[Put], lines: Iterable[str]) -> Verdict:
     """Checks ``lines``, each of which starts with a record's sequence number or its payload."""
-    by_name = dict(_names(puts))
+    by_name = dict(_index_puts(puts))
     seen: set[int] = set()
-    latest: defaultdict[str, int] = defaultdict(lambda: -1)
-    records = strangers = out_of_order = 0
+    latest_by_key: defaultdict[str, int] = defaultdict(lambda: -1)
+    records = unknown_lines = out_of_order = 0
     for line in lines:
         put = by_name.get(line.split(" ", 1)[0])
         if put is None:
-            strangers += 1
+            unknown_lines += 1
             continue
         records += 1
         if put.number in seen:
             continue
         seen.add(put.number)
-        out_of_order += put.number < latest[put.key]
-        latest[put.key] = max(latest[put.key], put.number)
+        out_of_order += put.number < latest_by_key[put.key]
+        latest_by_key[put.key] = max(latest_by_key[put.key], put.number)
     missing = len(by_name) // 2 - len(seen)
-    return Verdict(records, len(seen), missing, out_of_order, strangers)
+    return Verdict(records, len(seen), missing, out_of_order, unknown_lines)
 
 
-def _names(puts: Iterable[Put]) -> Iterator[tuple[str, Put]]:
+def _index_puts(puts: Iterable[Put]) -> Iterator[tuple[str, Put]]:
     for put in puts:
         yield put.sequence_number, put
         yield str(put.number), put

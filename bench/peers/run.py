@@ -35,26 +35,26 @@ def line(title: str, told: str) -> None:
 def outcome_of(title: str, trial: Trial) -> int:
     """Runs a trial, prints its result and returns its exit status."""
     try:
-        holds, told = trial()
+        has_passed, summary = trial()
     except Missing as missing:
         line(title, f"skipped: {missing}")
         return INCOMPLETE
     except (RuntimeError, SubprocessError) as error:
         line(title, f"FAILED: {error}")
         return FAILED
-    line(title, told if holds else f"FAILED: {told}")
-    return 0 if holds else FAILED
+    line(title, summary if has_passed else f"FAILED: {summary}")
+    return 0 if has_passed else FAILED
 
 
 def try_peer(peer: Peer, records: int) -> tuple[bool, str]:
     peer.prepare()
     with local_aws() as services:
-        seen = reads_across_a_split(peer, services.endpoint, records)
-    told = (
-        f"{seen.verdict}; first record after {seen.first_line_s:.1f} s, all {seen.reading_s:.1f} s "
-        f"later ({seen.records_per_s:,.0f} records/s)"
+        result = reads_across_a_split(peer, services.endpoint, records)
+    summary = (
+        f"{result.verdict}; first record after {result.first_line_s:.1f} s, "
+        f"all {result.reading_s:.1f} s later ({result.records_per_s:,.0f} records/s)"
     )
-    return seen.verdict.holds, told
+    return result.verdict.holds, summary
 
 
 def try_leases() -> tuple[bool, str]:
@@ -76,22 +76,24 @@ def trials(records: int) -> Iterator[tuple[str, Trial]]:
 
 def status_of(outcomes: Iterable[int]) -> int:
     """Combines exit statuses. A failure takes precedence over a missing tool."""
-    found = set(outcomes)
-    return FAILED if FAILED in found else max(found, default=0)
+    statuses = set(outcomes)
+    return FAILED if FAILED in statuses else max(statuses, default=0)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("names", nargs="*", help="name prefixes of the clients to run")
     parser.add_argument("--records", type=int, default=RECORDS, help=f"default: {RECORDS}")
-    given = parser.parse_args()
-    names = tuple(given.names)
-    chosen = [each for each in trials(given.records) if not names or each[0].startswith(names)]
-    if not chosen:
+    args = parser.parse_args()
+    names = tuple(args.names)
+    selected_trials = [
+        entry for entry in trials(args.records) if not names or entry[0].startswith(names)
+    ]
+    if not selected_trials:
         parser.error(
             f"each name must be a prefix of one of: {', '.join(title for title, _ in trials(0))}"
         )
-    return status_of(outcome_of(title, trial) for title, trial in chosen)
+    return status_of(outcome_of(title, trial) for title, trial in selected_trials)
 
 
 if __name__ == "__main__":

@@ -33,10 +33,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition(":")[0])
     parser.add_argument("--unlimited", action="store_true")
     parser.add_argument("--frame-gap-ms", type=float, default=FRAME_GAP_MS)
-    given = parser.parse_args()
+    args = parser.parse_args()
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    limits = Limits.unlimited() if given.unlimited else Limits()
-    asyncio.run(serve(limits, given.frame_gap_ms))
+    limits = Limits.unlimited() if args.unlimited else Limits()
+    asyncio.run(serve(limits, args.frame_gap_ms))
 
 
 if __name__ == "__main__":

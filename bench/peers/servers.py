@@ -27,8 +27,11 @@ class Kinesis:
 def local_kinesis(
     *, unlimited: bool = False, frame_gap_ms: float = FRAME_GAP_MS
 ) -> Iterator[Kinesis]:
-    """``frame_gap_ms`` is the minimum time between fan-out frames. Raises ``RuntimeError`` if the
-    server does not start."""
+    """Runs a local Kinesis in a separate process, and yields its endpoint and process ID.
+
+    ``frame_gap_ms`` is the minimum time between fan-out frames. Raises ``RuntimeError`` if the
+    server does not start.
+    """
     options = ["--frame-gap-ms", str(frame_gap_ms), *(["--unlimited"] if unlimited else [])]
     command = [sys.executable, "-m", "bench.peers.serve", *options]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -57,8 +60,8 @@ def local_aws() -> Iterator[LocalAws]:
 
 def environment() -> dict[str, str]:
     """Returns a reader's environment, without any of the user's AWS configuration."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-    return kept | {
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    return variables | {
         "AWS_ACCESS_KEY_ID": "local",
         "AWS_SECRET_ACCESS_KEY": "local",
         "AWS_REGION": REGION,

@@ -15,9 +15,12 @@ STREAM = "orders"
 SHARDS = 2
 FIRST_SHARD = "shardId-000000000000"
 PER_S = 1_000.0
-"""Half of the capacity of two shards, so that an uneven burst is not throttled."""
+"""The write rate. It is half the capacity of two shards, so an uneven burst is not throttled."""
 PATIENCE_S = 240.0
-"""Some peers discover new shards only every 30 s, and a language runtime can start slowly."""
+"""How long to wait for a peer's output.
+
+Some peers discover new shards only every 30 s, and a language runtime can start slowly.
+"""
 
 
 @dataclass(frozen=True)

@@ -14,10 +14,10 @@ def cpu_s(process_id: int) -> float:
 
 
 def resident_mib(process_id: int) -> float:
-    resident = psutil.Process(process_id).memory_info().rss
-    if not resident:
+    resident_bytes = psutil.Process(process_id).memory_info().rss
+    if not resident_bytes:
         raise RuntimeError(f"the process {process_id} has ended")
-    return resident / 2**20
+    return resident_bytes / 2**20
 
 
 def load() -> str:
