@@ -40,33 +40,33 @@ MAX_SIGNATURE_CHARACTERS = 88
 
 
 def page(title: str, introduction: str, sections: Iterable[Section]) -> str:
-    paragraphs, described = [f"# {title}", NOTICE, introduction], set[str]()
+    paragraphs, seen_paths = [f"# {title}", NOTICE, introduction], set[str]()
     for section in sections:
         entries = {}
-        for heading, found in _exported(section):
-            if found.canonical_path not in described:
-                described.add(found.canonical_path)
-                entries[heading] = found
+        for heading, definition in _list_exports(section):
+            if definition.canonical_path not in seen_paths:
+                seen_paths.add(definition.canonical_path)
+                entries[heading] = definition
         entries = {name: entries[name] for name in section.first} | entries
         links = (f"[{name}](#{name.lower().replace('.', '')})" for name in entries)
         paragraphs += [f"## {section.title}", section.introduction, " · ".join(links)]
-        for heading, found in entries.items():
-            paragraphs += [f"### {heading}", *_describe(found)]
+        for heading, definition in entries.items():
+            paragraphs += [f"### {heading}", *_describe(definition)]
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _exported(section: Section) -> Iterator[tuple[str, Any]]:
+def _list_exports(section: Section) -> Iterator[tuple[str, Any]]:
     for export in section.exports:
         path, _, name = source_path(export).partition(":")
-        module = _modules()[path]
+        module = _load_modules()[path]
         if name:
             yield f"{path}.{name}", module[name]
         else:
-            yield from ((str(each), module[str(each)]) for each in module.exports)
+            yield from ((str(symbol), module[str(symbol)]) for symbol in module.exports)
 
 
 @cache
-def _modules() -> griffe.ModulesCollection:
+def _load_modules() -> griffe.ModulesCollection:
     paths = [ROOT / "layers/shardlane/python", ROOT]
     loader = griffe.GriffeLoader(search_paths=paths, docstring_parser="google")
     for package in ("shardlane", "stacks"):
@@ -74,82 +74,96 @@ def _modules() -> griffe.ModulesCollection:
     return loader.modules_collection
 
 
-def _describe(found: Any) -> Iterator[str]:
+def _describe(definition: Any) -> Iterator[str]:
     """Yield the paragraphs about a class, a function or a constant."""
-    hidden = DEPRECATED.get(found.name, ())
-    if found.is_function or (found.is_class and found.parameters):
-        yield _signature(found, hidden)
-    listed = {*hidden, *UNDOCUMENTED.get(found.name, ())}
-    for section in found.docstring.parse(warnings=False) if found.docstring else ():
-        yield _docstring_section(section, hidden)
+    hidden_names = DEPRECATED.get(definition.name, ())
+    if definition.is_function or (definition.is_class and definition.parameters):
+        yield _format_signature(definition, hidden_names)
+    skipped_names = {*hidden_names, *UNDOCUMENTED.get(definition.name, ())}
+    for section in definition.docstring.parse(warnings=False) if definition.docstring else ():
+        yield _format_section(section, hidden_names)
         if section.kind.value in ("parameters", "attributes"):
-            listed |= {each.name for each in section.value}
-    if not found.is_class:
+            skipped_names |= {entry.name for entry in section.value}
+    if not definition.is_class:
         return
     members = [
         member
-        for name, member in found.members.items()
-        if is_public_member(found.name, name) and name not in listed
+        for name, member in definition.members.items()
+        if is_public_member(definition.name, name) and name not in skipped_names
     ]
-    if attributes := [each for each in members if each.is_attribute and _attribute(each)]:
-        yield _table("Attribute", ((each.name, _attribute(each)) for each in attributes))
-    for method in (each for each in members if each.is_function):
-        yield f"#### {found.name}.{method.name}"
+    if attributes := [
+        member for member in members if member.is_attribute and _format_attribute(member)
+    ]:
+        yield _format_table(
+            "Attribute", ((member.name, _format_attribute(member)) for member in attributes)
+        )
+    for method in (member for member in members if member.is_function):
+        yield f"#### {definition.name}.{method.name}"
         yield from _describe(method)
 
 
-def _signature(found: Any, hidden: tuple[str, ...]) -> str:
+def _format_signature(definition: Any, hidden_names: tuple[str, ...]) -> str:
     parts: list[str] = []
-    for each in found.parameters:
-        if each.name in ("self", "cls", *hidden) or each.name.startswith("_"):
+    for parameter in definition.parameters:
+        if parameter.name in ("self", "cls", *hidden_names) or parameter.name.startswith("_"):
             continue
-        stars = {"variadic positional": "*", "variadic keyword": "**"}.get(each.kind.value, "")
-        if each.kind.value == "keyword-only" and not any(part[0] == "*" for part in parts):
+        stars = {"variadic positional": "*", "variadic keyword": "**"}.get(parameter.kind.value, "")
+        if parameter.kind.value == "keyword-only" and not any(part[0] == "*" for part in parts):
             parts.append("*")
-        annotation = f": {each.annotation}" if each.annotation else ""
-        default = f" = {each.default}" if each.default is not None and not stars else ""
-        parts.append(f"{stars}{each.name}{annotation}{default}")
-    keyword = "class" if found.is_class else "async def" if "async" in found.labels else "def"
-    result = f" -> {found.returns}" if found.is_function and found.returns else ""
-    text = f"{keyword} {found.name}({', '.join(parts)}){result}"
+        annotation = f": {parameter.annotation}" if parameter.annotation else ""
+        default = f" = {parameter.default}" if parameter.default is not None and not stars else ""
+        parts.append(f"{stars}{parameter.name}{annotation}{default}")
+    keyword = (
+        "class" if definition.is_class else "async def" if "async" in definition.labels else "def"
+    )
+    result = f" -> {definition.returns}" if definition.is_function and definition.returns else ""
+    text = f"{keyword} {definition.name}({', '.join(parts)}){result}"
     if len(text) > MAX_SIGNATURE_CHARACTERS:
         lines = "".join(f"    {part},\n" for part in parts)
-        text = f"{keyword} {found.name}(\n{lines}){result}"
+        text = f"{keyword} {definition.name}(\n{lines}){result}"
     return f"```py\n{text}\n```"
 
 
-def _docstring_section(section: Any, hidden: tuple[str, ...]) -> str:
+def _format_section(section: Any, hidden_names: tuple[str, ...]) -> str:
     match section.kind.value:
         case "text":
-            return _markdown(section.value)
+            return _convert_to_markdown(section.value)
         case "parameters" | "attributes" as kind:
-            shown = (each for each in section.value if each.name not in hidden)
-            rows = ((each.name, each.description) for each in shown)
-            return _table("Argument" if kind == "parameters" else "Attribute", rows)
+            entries = (entry for entry in section.value if entry.name not in hidden_names)
+            rows = ((entry.name, entry.description) for entry in entries)
+            return _format_table("Argument" if kind == "parameters" else "Attribute", rows)
         case "raises":
-            return _table("Raises", ((each.annotation, each.description) for each in section.value))
+            return _format_table(
+                "Raises", ((entry.annotation, entry.description) for entry in section.value)
+            )
         case "returns" | "yields" as kind:
-            text = " ".join(each.description for each in section.value)
-            return f"**{kind.capitalize()}:** {_markdown(text)}"
+            text = " ".join(entry.description for entry in section.value)
+            return f"**{kind.capitalize()}:** {_convert_to_markdown(text)}"
         case "admonition":
-            return f"**{section.title}**\n\n{_markdown(section.value.contents)}"
+            return f"**{section.title}**\n\n{_convert_to_markdown(section.value.contents)}"
     raise ValueError(f"cannot format a docstring section of the kind {section.kind.value}")
 
 
-def _attribute(attribute: Any) -> str:
+def _format_attribute(attribute: Any) -> str:
     # GitHub and MkDocs disagree on how to escape a pipe inside code in a table.
     kind = str(attribute.annotation or "").replace(" | ", "&#124;")
     text = attribute.docstring.value if attribute.docstring else ""
     return f"<code>{kind}</code> {text}" if kind else text
 
 
-def _table(heading: str, rows: Iterable[tuple[object, str]]) -> str:
-    lines = (f"| `{name}` | {' '.join(_markdown(text).split())} |" for name, text in rows)
+def _format_table(heading: str, rows: Iterable[tuple[object, str]]) -> str:
+    lines = (
+        f"| `{name}` | {' '.join(_convert_to_markdown(text).split())} |" for name, text in rows
+    )
     return "\n".join([f"| {heading} | Description |", "|---|---|", *lines])
 
 
-def _markdown(text: str) -> str:
-    """Examples in docstrings are fragments. The tests execute ``python`` blocks, but not ``py``."""
+def _convert_to_markdown(text: str) -> str:
+    """Convert a docstring's text to Markdown.
+
+    Code blocks are tagged ``py``, because the tests execute ``python`` blocks and the examples in
+    docstrings are fragments.
+    """
     return re.sub(r"(?<!`)``(?!`)", "`", text).replace("```python", "```py")
 
 

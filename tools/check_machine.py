@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 
 PYTHON = (3, 11)
-NODE = 20  # It has reached its end of life but still works, so it is not rejected.
+NODE = 20  # Node.js 20 has reached its end of life but still works, so it is accepted.
 
 
 def problems() -> Iterator[str]:
@@ -20,9 +20,9 @@ def problems() -> Iterator[str]:
             ' library, its command and the pytest fixture: pip install ".[cli,cdk]" ./lab'
         )
     if sys.version_info < PYTHON:
-        found = ".".join(str(part) for part in sys.version_info[:3])
+        version_text = ".".join(str(part) for part in sys.version_info[:3])
         yield (
-            "Python 3.11 or later is required, got " + found + " (" + sys.executable + ")."
+            "Python 3.11 or later is required, got " + version_text + " (" + sys.executable + ")."
             " To use another interpreter, run: make setup PYTHON=/path/to/python3.11"
         )
     try:
@@ -40,9 +40,15 @@ def problems() -> Iterator[str]:
         yield "The AWS CDK requires Node.js 22 or later, but `node` is not on the PATH."
         return
     version = subprocess.run([node, "--version"], capture_output=True, text=True, check=False)
-    found = version.stdout.strip().lstrip("v")
-    if not found.split(".")[0].isdigit() or int(found.split(".")[0]) < NODE:
-        yield "Node.js 22 or later is required, but " + node + " is " + (found or "unknown") + "."
+    version_text = version.stdout.strip().lstrip("v")
+    if not version_text.split(".")[0].isdigit() or int(version_text.split(".")[0]) < NODE:
+        yield (
+            "Node.js 22 or later is required, but "
+            + node
+            + " is "
+            + (version_text or "unknown")
+            + "."
+        )
 
 
 if __name__ == "__main__":

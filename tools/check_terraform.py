@@ -65,14 +65,14 @@ class Tofu:
         mirror = folder / "plugins" / "registry.opentofu.org" / "hashicorp"
         mirror.mkdir(parents=True)
         shutil.copytree(provider, mirror / "aws", copy_function=os.symlink)
-        for each in (MODULE, EXAMPLE, REFERENCE, LINTED):
-            for source in (ROOT / each).rglob("*.tf"):
+        for directory in (MODULE, EXAMPLE, REFERENCE, LINTED):
+            for source in (ROOT / directory).rglob("*.tf"):
                 copy = folder / source.relative_to(ROOT)
                 copy.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(source, copy)
 
     def run(self, root: str, command: str, *arguments: str) -> str:
-        done = subprocess.run(
+        process = subprocess.run(
             [self._program, *command.split(), "-no-color", *arguments],
             cwd=self.folder / root,
             env=self.environment,
@@ -80,9 +80,9 @@ class Tofu:
             text=True,
             check=False,
         )
-        if done.returncode != 0:
-            sys.exit(f"tofu {command} failed in {root}:\n{done.stdout[-3000:]}{done.stderr}")
-        return done.stdout
+        if process.returncode != 0:
+            sys.exit(f"tofu {command} failed in {root}:\n{process.stdout[-3000:]}{process.stderr}")
+        return process.stdout
 
     def initialize(self, root: str) -> None:
         provider = {
@@ -111,7 +111,7 @@ class Tofu:
 
 
 def source_digest() -> str:
-    """Identifies the sources of the recorded plan, ignoring comment lines and indentation."""
+    """Returns a hash of the recorded plan's sources, ignoring comment lines and indentation."""
     lines = [
         text
         for folder in (MODULE, REFERENCE)
@@ -137,8 +137,8 @@ def check_example(tofu: Tofu) -> None:
     stream, alarm = f"-var=stream_arn={arn}", "aws_cloudwatch_metric_alarm"
     _lint(json.dumps(tofu.plan(EXAMPLE, stream, "-var=enhanced_fan_out=true")))
     names = ("this", "table_throttling", "on_failure_queue")
-    excluded = (f"-exclude=module.billing.{alarm}.{each}" for each in names)
-    log = tofu.run(EXAMPLE, "apply", "-auto-approve", stream, *excluded)
+    exclusions = (f"-exclude=module.billing.{alarm}.{name}" for name in names)
+    log = tofu.run(EXAMPLE, "apply", "-auto-approve", stream, *exclusions)
     print(log.splitlines()[-1], flush=True)
 
     (mapping,) = functions.list_event_source_mappings(EventSourceArn=arn)["EventSourceMappings"]
@@ -149,13 +149,17 @@ def check_example(tofu: Tofu) -> None:
     assert target["Arn"] == function["FunctionArn"]
     plan = tofu.plan(EXAMPLE, stream, "-refresh=false")
     _lint(json.dumps(plan))
-    assert _warnings(plan) == {}
-    alarms = [each["change"]["after"] for each in plan["resource_changes"] if each["type"] == alarm]
-    assert all(each["alarm_actions"] for each in alarms)
-    plain = [each for each in alarms if not each["metric_query"]]
-    assert all(each["dimensions"] for each in plain)
-    of_mapping = [each["dimensions"] for each in plain if "EventCount" in each["metric_name"]]
-    assert of_mapping == [{"EventSourceMappingUUID": mapping["UUID"]}] * 4
+    assert _collect_warnings(plan) == {}
+    alarms = [
+        change["change"]["after"] for change in plan["resource_changes"] if change["type"] == alarm
+    ]
+    assert all(values["alarm_actions"] for values in alarms)
+    plain_alarms = [values for values in alarms if not values["metric_query"]]
+    assert all(values["dimensions"] for values in plain_alarms)
+    mapping_dimensions = [
+        values["dimensions"] for values in plain_alarms if "EventCount" in values["metric_name"]
+    ]
+    assert mapping_dimensions == [{"EventSourceMappingUUID": mapping["UUID"]}] * 4
 
 
 def _lint(plan: str) -> None:
@@ -164,45 +168,49 @@ def _lint(plan: str) -> None:
 
 
 def plan_reference(tofu: Tofu) -> dict[str, Any]:
-    """Creates the resources that others refer to, so that the plan contains their ARNs."""
+    """Plans the reference configurations and returns the data to record.
+
+    It first creates the resources that others refer to, so that the plan contains their ARNs.
+    """
     override = tofu.folder / MODULE / "override.tf.json"
     _write(override, {"locals": {"mapping_id": MAPPING_ID}})
     tofu.initialize(REFERENCE)
-    first = tofu.plan(REFERENCE)
-    targets = [f"-target=module.{name}.{each}" for name in VARIANTS for each in REFERRED_TO]
+    first_plan = tofu.plan(REFERENCE)
+    targets = [f"-target=module.{name}.{address}" for name in VARIANTS for address in REFERRED_TO]
     tofu.run(REFERENCE, "apply", "-auto-approve", "-parallelism=12", *targets)
-    second = tofu.plan(REFERENCE, "-refresh=false")
+    second_plan = tofu.plan(REFERENCE, "-refresh=false")
     override.unlink()
-    # The last plan that creates a resource has its configured values, and none of moto's.
-    created = {
-        each["address"]: each
-        for each in first["resource_changes"] + second["resource_changes"]
-        if each["change"]["actions"] == ["create"]
+    # Take each resource from the last plan that creates it. That plan has the configured values,
+    # and none that moto filled in.
+    creations = {
+        change["address"]: change
+        for change in first_plan["resource_changes"] + second_plan["resource_changes"]
+        if change["change"]["actions"] == ["create"]
     }
     modules: dict[str, Any] = {name: defaultdict(list) for name in VARIANTS}
-    for each in created.values():
+    for change in creations.values():
         values = {
             name: value
-            for name, value in each["change"]["after"].items()
+            for name, value in change["change"]["after"].items()
             if value not in (None, []) and name not in ("region", "queue_url")
         }
-        modules[each["module_address"].removeprefix("module.")][each["type"]].append(values)
-    environments = second["planned_values"]["outputs"]["environments"]["value"]
+        modules[change["module_address"].removeprefix("module.")][change["type"]].append(values)
+    environments = second_plan["planned_values"]["outputs"]["environments"]["value"]
     return {
         "source_digest": source_digest(),
         "environments": environments,
-        "warnings": _warnings(second),
+        "warnings": _collect_warnings(second_plan),
         "modules": modules,
     }
 
 
-def _warnings(plan: Any) -> dict[str, str]:
-    """The message of each check block that fails, by its address."""
+def _collect_warnings(plan: Any) -> dict[str, str]:
+    """Returns the message of each failed Terraform check block, keyed by the block's address."""
     return {
-        each["address"]["to_display"]: each["problems"][0]["message"]
+        instance["address"]["to_display"]: instance["problems"][0]["message"]
         for check in plan["checks"]
-        for each in check.get("instances", ())
-        if each["status"] == "fail"
+        for instance in check.get("instances", ())
+        if instance["status"] == "fail"
     }
 
 
@@ -238,8 +246,8 @@ def main() -> None:
     parser.add_argument(
         "--plugins", type=Path, help="an unpacked provider mirror (default: ../plugins from tofu)"
     )
-    given = parser.parse_args()
-    program, provider = installed(given.plugins)
+    args = parser.parse_args()
+    program, provider = installed(args.plugins)
     from moto.server import ThreadedMotoServer
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
@@ -250,7 +258,7 @@ def main() -> None:
             endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
             tofu = Tofu(program, provider, Path(folder), endpoint)
             tofu.run(".", "fmt", "-check", "-recursive")
-            check_recordings(tofu, update=given.update)
+            check_recordings(tofu, update=args.update)
             check_example(tofu)
     finally:
         server.stop()

@@ -26,33 +26,35 @@ size limits of files, see [Input files](#input-files).
 def page() -> str:
     sections = [INTRODUCTION]
     for make_parser in (shardlane_parser, lambda _: lab_parser()):
-        top = make_parser(None)
-        sections.append(f"## {top.prog}\n\n{top.description}\n")
-        for listed in _subcommands(top)._choices_actions:
-            command = _subcommands(make_parser(listed.dest)).choices[listed.dest]
-            sections.append("\n".join(_section(command, listed.help or "")) + "\n")
-    current = PAGE.read_text(encoding="utf-8")
-    return "\n".join([*sections, current[current.index(END) :]])
+        root_parser = make_parser(None)
+        sections.append(f"## {root_parser.prog}\n\n{root_parser.description}\n")
+        for choice in _find_subcommands(root_parser)._choices_actions:
+            command = _find_subcommands(make_parser(choice.dest)).choices[choice.dest]
+            sections.append("\n".join(_format_section(command, choice.help or "")) + "\n")
+    current_text = PAGE.read_text(encoding="utf-8")
+    return "\n".join([*sections, current_text[current_text.index(END) :]])
 
 
-def _subcommands(
+def _find_subcommands(
     parser: argparse.ArgumentParser,
 ) -> argparse._SubParsersAction[argparse.ArgumentParser]:
-    return next(each for each in parser._actions if isinstance(each, argparse._SubParsersAction))
+    return next(
+        action for action in parser._actions if isinstance(action, argparse._SubParsersAction)
+    )
 
 
-def _section(command: argparse.ArgumentParser, summary: str) -> Iterator[str]:
-    yield f"### {command.prog}\n\n{_sentence(command.description or summary)}\n"
+def _format_section(command: argparse.ArgumentParser, summary: str) -> Iterator[str]:
+    yield f"### {command.prog}\n\n{_format_sentence(command.description or summary)}\n"
     yield "| Argument | Description |\n|---|---|"
     for group in command._action_groups:
-        rows = list(_rows(command, group._group_actions))
+        rows = list(_format_rows(command, group._group_actions))
         if rows and group.title and group not in (command._positionals, command._optionals):
-            description = _sentence(group.description) if group.description else ""
-            yield f"| **{_sentence(group.title).removesuffix('.')}** | {description} |"
+            description = _format_sentence(group.description) if group.description else ""
+            yield f"| **{_format_sentence(group.title).removesuffix('.')}** | {description} |"
         yield from rows
 
 
-def _rows(command: argparse.ArgumentParser, actions: list[argparse.Action]) -> Iterator[str]:
+def _format_rows(command: argparse.ArgumentParser, actions: list[argparse.Action]) -> Iterator[str]:
     formatter = command._get_formatter()  # appends the defaults, as in --help
     for action in actions:
         if action.dest == "help" or action.help == argparse.SUPPRESS:
@@ -64,10 +66,10 @@ def _rows(command: argparse.ArgumentParser, actions: list[argparse.Action]) -> I
         required = " Required." if action.required and action.nargs not in ("?", "*") else ""
         # GitHub and MkDocs disagree on how to escape a pipe inside code in a table.
         usage = usage.replace("|", "` or `")
-        yield f"| `{usage}` | {_sentence(formatter._expand_help(action))}{required} |"
+        yield f"| `{usage}` | {_format_sentence(formatter._expand_help(action))}{required} |"
 
 
-def _sentence(text: str) -> str:
+def _format_sentence(text: str) -> str:
     """Capitalizes the text, ends it with a period and formats flags as code."""
     text = " ".join(text.split()).removesuffix(".") + "."
     text = re.sub(r"(`.*?`)|--[a-z][a-z0-9-]*", lambda match: match[1] or f"`{match[0]}`", text)

@@ -26,8 +26,8 @@ PACKAGES = (
 
 
 def long_functions(package: Path) -> Iterator[str]:
-    for path in _modules(package).values():
-        for node in _nodes(path):
+    for path in _find_modules(package).values():
+        for node in _parse_nodes(path):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 lines = (node.end_lineno or node.lineno) - node.lineno + 1
                 if lines > MAX_FUNCTION_LINES:
@@ -36,8 +36,10 @@ def long_functions(package: Path) -> Iterator[str]:
 
 def import_graph(package: Path) -> dict[str, list[str]]:
     """Return, for each module of the package, the other modules of it that it imports."""
-    modules = _modules(package)
-    return {name: sorted(_imports(name, path, modules) - {name}) for name, path in modules.items()}
+    modules = _find_modules(package)
+    return {
+        name: sorted(_find_imports(name, path, modules) - {name}) for name, path in modules.items()
+    }
 
 
 def import_cycles(package: Path) -> Iterator[str]:
@@ -52,7 +54,7 @@ def import_cycles(package: Path) -> Iterator[str]:
             graph[cycle[0]].remove(cycle[1])
 
 
-def _modules(package: Path) -> dict[str, Path]:
+def _find_modules(package: Path) -> dict[str, Path]:
     modules = {}
     for path in sorted(package.rglob("*.py")):
         parts = path.relative_to(package.parent).with_suffix("").parts
@@ -61,21 +63,21 @@ def _modules(package: Path) -> dict[str, Path]:
     return modules
 
 
-def _imports(module: str, path: Path, known: Collection[str]) -> set[str]:
+def _find_imports(module: str, path: Path, modules: Collection[str]) -> set[str]:
     parent = module if path.name == "__init__.py" else module.rpartition(".")[0]
-    imported: set[str] = set()
-    for node in _nodes(path):
+    imports: set[str] = set()
+    for node in _parse_nodes(path):
         if isinstance(node, ast.Import):
-            imported.update(alias.name for alias in node.names)
+            imports.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             source = resolve_name("." * node.level + (node.module or ""), parent)
             for alias in node.names:
                 submodule = f"{source}.{alias.name}"
-                imported.add(submodule if submodule in known else source)
-    return imported.intersection(known)
+                imports.add(submodule if submodule in modules else source)
+    return imports.intersection(modules)
 
 
-def _nodes(path: Path) -> Iterator[ast.AST]:
+def _parse_nodes(path: Path) -> Iterator[ast.AST]:
     return ast.walk(ast.parse(path.read_text(encoding="utf-8")))
 
 

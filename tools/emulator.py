@@ -15,23 +15,27 @@ from pathlib import Path
 from typing import Any
 
 REQUIREMENTS = Path(__file__).with_name("emulator_requirements.txt")
-"""Every package is pinned, so that no new release can fail CI. The emulator runs functions in its
-own environment, which needs boto3 as Lambda's does."""
+"""The file that lists the emulator's packages.
+
+Every package is pinned, so that no new release can fail CI. The emulator runs functions in its own
+environment, which needs boto3 as Lambda's does.
+"""
 ACCOUNT, REGION = "000000000000", "eu-west-1"
 START_TIMEOUT_S = 600
-"""Includes the installation of the packages."""
+"""How long to wait for the emulator to start, including the installation of its packages."""
 PLACEHOLDER_METRIC = {"Metrics": None, "Namespace": "Rehearsal", "MetricName": "MetricMath"}
 
 
 @contextmanager
 def emulator(folder: Path) -> Iterator[dict[str, str]]:
-    """Starts it on the loopback interface and yields an environment that points only at it."""
+    """Starts the emulator on loopback and yields environment variables that point only at it."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    # With a host name, the CDK CLI would address buckets as subdomains, which may not resolve.
+    # Use an IP address. With a host name, the CDK CLI would address buckets as subdomains, which
+    # may not resolve.
     endpoint = f"http://127.0.0.1:{port}"
-    environment = {name: each for name, each in os.environ.items() if not name.startswith("AWS_")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     environment |= {
         "AWS_ENDPOINT_URL": endpoint,
         "AWS_ACCESS_KEY_ID": "test",
@@ -54,7 +58,7 @@ def emulator(folder: Path) -> Iterator[dict[str, str]]:
         "IOT_MTLS_ENABLED": "0",
         "SFTP_ENABLED": "0",
     }
-    # Isolated, so that a function cannot import anything from this project's environment.
+    # Isolate the emulator, so that a function cannot import from this project's environment.
     uv = [str(Path(sys.executable).with_name("uv")), "run", "--no-project", "--isolated"]
     with (folder / "emulator.log").open("wb") as log:
         process = subprocess.Popen(
@@ -76,8 +80,8 @@ def emulator(folder: Path) -> Iterator[dict[str, str]]:
 
 
 def _wait_for(endpoint: str, process: subprocess.Popen[bytes]) -> None:
-    until = time.monotonic() + START_TIMEOUT_S
-    while time.monotonic() < until and process.poll() is None:
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < deadline and process.poll() is None:
         try:
             urllib.request.urlopen(f"{endpoint}/_ministack/health", timeout=2).close()
         except OSError:
@@ -119,7 +123,7 @@ def _add_resource_types(provisioners: Any, kinesis: Any) -> None:
 
 
 def _accept_metric_math(provisioners: Any) -> None:
-    """The emulator rejects metric math, so each such alarm watches a placeholder metric instead."""
+    """Makes each metric math alarm watch a placeholder metric, as the emulator rejects the math."""
     alarm_record = provisioners._cw_metric_alarm_record
 
     def with_placeholder(name: str, properties: dict[str, Any]) -> Any:

@@ -1,10 +1,12 @@
-"""Checks who may import whom. The rules are data; a breach is printed with its line.
+"""Checks the imports between packages against ``RULES``, and prints each violation with its line.
 
-``functions → shardlane``, ``shardlane_cli → shardlane``, ``shardlane_lab → shardlane_cli,
-shardlane``, ``shardlane → standard library and Powertools``, ``stacks`` nothing of the others but
-the settings' field names. In ``shardlane`` boto3 is loaded where it is needed and not before: no
-module that a handler or a user names reaches it by imports at the top level. ``shardlane.parking``
-imports nothing from ``shardlane.handling`` or from modules that import it.
+``functions`` and ``shardlane_cli`` may import ``shardlane``. ``shardlane_lab`` may import
+``shardlane_cli`` and ``shardlane``. ``shardlane`` may import the standard library and Powertools.
+``stacks`` imports none of the others, and shares only the settings' field names with them.
+
+``shardlane`` loads boto3 only when it is needed, so no entry module may reach boto3 through
+top-level imports. ``shardlane.parking`` imports nothing from ``shardlane.handling`` or from modules
+that import it.
 
 A function may import its own modules and, if it has a ``requirements.txt``, third-party packages.
 
@@ -65,7 +67,7 @@ class Rule:
     restricted.
     """
     forbidden: tuple[str, ...] = ()
-    """Exceptions to all of the above."""
+    """Modules that must not be imported, even if another field allows them."""
 
 
 RULES = (
@@ -108,19 +110,19 @@ def imports(tree: ast.Module) -> Iterator[tuple[str, int, bool]]:
     Imports under ``if TYPE_CHECKING`` are skipped, because they do not run.
     """
     for node in tree.body:
-        yield from _imports_below(node, top_level=True)
+        yield from _walk_imports(node, top_level=True)
 
 
-def _imports_below(node: ast.AST, *, top_level: bool) -> Iterator[tuple[str, int, bool]]:
+def _walk_imports(node: ast.AST, *, top_level: bool) -> Iterator[tuple[str, int, bool]]:
     if isinstance(node, ast.Import):
         for alias in node.names:
             yield alias.name, node.lineno, top_level
     elif isinstance(node, ast.ImportFrom):
         yield "." * node.level + (node.module or ""), node.lineno, top_level
     elif not _is_type_checking(node):
-        inside = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
+        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)
         for child in ast.iter_child_nodes(node):
-            yield from _imports_below(child, top_level=top_level and not inside)
+            yield from _walk_imports(child, top_level=top_level and not is_function)
 
 
 def _is_type_checking(node: ast.AST) -> bool:
@@ -147,14 +149,20 @@ def allowed(module: str, rule: Rule) -> bool:
 
 
 def rule_for(path: Path, root: Path, rule: Rule) -> Rule:
-    """Allows a function its own modules and, with a ``requirements.txt``, third-party packages."""
+    """Returns the rule that applies to the file at ``path``.
+
+    A Lambda function may also import its own modules and, if it has a ``requirements.txt``, third-
+    party packages.
+    """
     if rule.folder != "functions":
         return rule
     folder = root.joinpath(*path.relative_to(root).parts[:2])
-    own = {file.relative_to(folder).with_suffix("").parts[0] for file in _list_sources(folder)}
+    own_modules = {
+        file.relative_to(folder).with_suffix("").parts[0] for file in _list_sources(folder)
+    }
     return replace(
         rule,
-        top_level=(*rule.top_level, *own),
+        top_level=(*rule.top_level, *own_modules),
         # On Lambda, the function's folder is not a package, but its subfolders are.
         relative_levels=len(path.relative_to(folder).parts) - 1,
         open_world=(folder / "requirements.txt").is_file(),
@@ -204,9 +212,9 @@ def imports_of_tests(root: Path) -> Iterator[str]:
 
 def imports_between(graph: Mapping[str, Sequence[str]], package: str, other: str) -> Iterator[str]:
     """Yield each import from ``package`` to ``other``, including those under ``TYPE_CHECKING``."""
-    for module, imported in sorted(graph.items()):
+    for module, dependencies in sorted(graph.items()):
         if f"{module}.".startswith(f"{package}."):
-            for name in imported:
+            for name in dependencies:
                 if f"{name}.".startswith(f"{other}."):
                     yield f"{module}: must not import {name}"
 
@@ -216,12 +224,12 @@ def mutual_imports(graph: Mapping[str, Sequence[str]], package: str) -> Iterator
 
     Imports inside a function or under ``TYPE_CHECKING`` count here.
     """
-    inside = {name for name in graph if f"{name}.".startswith(f"{package}.")}
-    chains = [[name] for name in sorted(inside)]
-    seen = set(inside)
+    members = {name for name in graph if f"{name}.".startswith(f"{package}.")}
+    chains = [[name] for name in sorted(members)]
+    seen = set(members)
     for chain in chains:  # The list grows, which makes this a breadth-first search.
         for name in graph[chain[-1]]:
-            if name in inside and len(chain) > 1:
+            if name in members and len(chain) > 1:
                 yield f"{package} imports a module that imports it: {' → '.join([*chain, name])}"
             elif name not in seen:
                 seen.add(name)
@@ -231,13 +239,13 @@ def mutual_imports(graph: Mapping[str, Sequence[str]], package: str) -> Iterator
 def top_level_imports(root: Path, rule: Rule) -> dict[str, set[str]]:
     """Returns the top-level imports of each module in the rule's folder."""
     folder = root / rule.folder
-    found = {}
+    graph = {}
     for path in sorted(folder.rglob("*.py")):
         parts = (rule.itself, *path.relative_to(folder).with_suffix("").parts)
         module = ".".join(part for part in parts if part != "__init__")
         tree = ast.parse(path.read_text(encoding="utf-8"))
-        found[module] = {name for name, _, top_level in imports(tree) if top_level}
-    return found
+        graph[module] = {name for name, _, top_level in imports(tree) if top_level}
+    return graph
 
 
 def eager_breaches(imported: dict[str, set[str]], rule: Rule) -> Iterator[str]:
@@ -246,26 +254,28 @@ def eager_breaches(imported: dict[str, set[str]], rule: Rule) -> Iterator[str]:
     The message shows the chain of imports.
     """
     for entry in rule.entries:
-        way = _way_to_lazy(entry, imported, rule, (entry,))
-        if way:
-            yield f"importing {entry} loads {way[-1]}: {' → '.join(way)}"
+        chain = _find_chain_to_lazy(entry, imported, rule, (entry,))
+        if chain:
+            yield f"importing {entry} loads {chain[-1]}: {' → '.join(chain)}"
 
 
-def _way_to_lazy(
-    module: str, imported: dict[str, set[str]], rule: Rule, way: tuple[str, ...]
+def _find_chain_to_lazy(
+    module: str, graph: dict[str, set[str]], rule: Rule, chain: tuple[str, ...]
 ) -> tuple[str, ...]:
-    for name in sorted(imported.get(module, ())):
+    for name in sorted(graph.get(module, ())):
         if name.split(".")[0] in rule.lazily:
-            return (*way, name)
-        if name not in way and (found := _way_to_lazy(name, imported, rule, (*way, name))):
-            return found
+            return (*chain, name)
+        if name not in chain and (
+            full_chain := _find_chain_to_lazy(name, graph, rule, (*chain, name))
+        ):
+            return full_chain
     return ()
 
 
 def main() -> int:
-    found = list(breaches(Path(__file__).parent.parent))
-    print("\n".join(found) or "import directions: as they should be")
-    return 1 if found else 0
+    problems = list(breaches(Path(__file__).parent.parent))
+    print("\n".join(problems) or "import directions: as they should be")
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

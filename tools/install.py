@@ -17,7 +17,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 REBUILD = ("--reinstall-package", "shardlane", "--reinstall-package", "shardlane-lab")
-"""Unlike pip, uv would keep its copies of the version and the constructs after they change."""
+"""The options that make uv reinstall this repository's packages.
+
+Unlike pip, uv would otherwise keep its copies of the version and the constructs after they change.
+"""
 CLIENTS = ROOT / ".venv" / "clients"
 """The clients have their own virtual environment. They need another botocore version, and in
 ``.venv/bin`` the AWS CLI would hide the user's own."""
@@ -44,10 +47,10 @@ def with_pip(python: Path, what: Iterable[str]) -> bool:
 
 
 def install_python(install: Install) -> bool:
-    here = Path(sys.executable)
+    python = Path(sys.executable)
     clients = CLIENTS / "bin" / "python"
     options = REBUILD if install is with_uv else ()
-    if not install(here, ("-r", LOCK, "-r", "requirements.txt", *options)):
+    if not install(python, ("-r", LOCK, "-r", "requirements.txt", *options)):
         return False
     return install(clients, ("-r", "tests/lab/kinesis/contract/requirements-clients.txt"))
 
@@ -60,12 +63,15 @@ def remove_aws_cli() -> bool:
 
 
 def install_javascript() -> bool:
-    quiet = ("--loglevel=error", "--no-audit", "--no-fund", "--no-update-notifier")
-    return run("npm", "ci", *quiet, folder=ROOT / "tests/lab/kinesis/contract/js")
+    quiet_flags = ("--loglevel=error", "--no-audit", "--no-fund", "--no-update-notifier")
+    return run("npm", "ci", *quiet_flags, folder=ROOT / "tests/lab/kinesis/contract/js")
 
 
 def create_cache_folder() -> None:
-    """Under ``umask 002``, pip and uv would create it as group-writable, which the CDK rejects."""
+    """Create ``~/.cache`` so that only its owner can access it.
+
+    Under ``umask 002``, pip and uv would create it as group-writable, which the CDK rejects.
+    """
     with suppress(OSError):  # It exists, or the home directory is read-only.
         (Path.home() / ".cache").mkdir(mode=0o700)
 
@@ -73,15 +79,15 @@ def create_cache_folder() -> None:
 def main() -> int:
     create_cache_folder()
     venv.create(CLIENTS, symlinks=True)
-    with ThreadPoolExecutor() as beside:
+    with ThreadPoolExecutor() as executor:
         # npm runs concurrently, because it takes as long as all the Python packages.
-        javascript = beside.submit(install_javascript)
+        javascript = executor.submit(install_javascript)
         has_uv = with_pip(Path(sys.executable), ("-c", LOCK, "uv"))
-        installed = has_uv and install_python(with_uv)
-        if not installed:
+        is_installed = has_uv and install_python(with_uv)
+        if not is_installed:
             print("Installing with pip instead of uv, which takes a few minutes …", flush=True)
-            installed = install_python(with_pip)
-        return 0 if installed and remove_aws_cli() and javascript.result() else 1
+            is_installed = install_python(with_pip)
+        return 0 if is_installed and remove_aws_cli() and javascript.result() else 1
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ class Section(NamedTuple):
     title: str
     introduction: str
     exports: tuple[str, ...]
-    """Each is ``module`` for all names in its ``__all__``, or ``module:Name``."""
+    """The names to document: ``module:Name``, or ``module`` for all names in its ``__all__``."""
     first: tuple[str, ...] = ()
     """The names that open the section, in this order."""
 
@@ -102,7 +102,7 @@ PUBLIC_MEMBERS: dict[str, tuple[str, ...]] = {
     "MemoryParkingStore": ("gate", "gates", "key", "keys", "parked"),
     "ServiceError": ("code",),
 }
-"""The classes whose other members are internal."""
+"""The public members of each listed class. All its other members are internal."""
 _INTERNAL_MEMBERS = re.compile(
     r"Record.(from_event|inner|with_\w+)|Source.(reader|reader_factory|pacing|patience_s|rules)"
     r"|Position.(checkpoint_for|start_ms)|Producer.(draw|wait_s)|Subscription.policies"

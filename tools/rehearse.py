@@ -37,7 +37,10 @@ from tools.shipped_app import copy_shipped_app  # noqa: E402
 DEPLOY = ("deploy", "--all", "--require-approval=never", "--progress=events")
 DESTROY = ("destroy", "--all", "--force")
 CHANGES = ("policy=drop", "standard.mapping.starting_position=LATEST", "on_failure=bucket")
-"""Applied one after another. The last two would fail if an export or a name were in the way."""
+"""The changes of settings that are deployed one after another.
+
+The last two would fail if a CloudFormation export or a fixed resource name blocked the update.
+"""
 FOUR_STACK_RELEASE = "1cff22f"
 FOUR_STACK_STAGE = {
     "stream_name": "upgraded-orders",
@@ -61,22 +64,25 @@ def default(folder: Path) -> None:
     copy_shipped_app(folder)
     before = inventory()
     cdk(folder, *DEPLOY)
-    found = outputs("shardlane-dev")
-    check_invocation(found["StandardFunctionName"], "standard.json", failed=[])
-    check_invocation(found["EfoFunctionName"], "efo.json", failed=[])
-    check_invocation(found["StandardFunctionName"], "bad-record.json", failed=[2])
+    stack_outputs = outputs("shardlane-dev")
+    check_invocation(stack_outputs["StandardFunctionName"], "standard.json", failed=[])
+    check_invocation(stack_outputs["EfoFunctionName"], "efo.json", failed=[])
+    check_invocation(stack_outputs["StandardFunctionName"], "bad-record.json", failed=[2])
     cdk(folder, *DESTROY, "--app", "cdk.out")
     check("the stack is deleted", outputs("shardlane-dev"), {})
-    # A scheduled redrive that is still running can create its log group again.
+    # Ignore log groups, because a scheduled redrive that is still running can recreate its own.
     kinds, after = before.keys() - {"assets", "logs"}, inventory()
-    check("its resources are deleted", [x for x in kinds if after[x] != before[x]], [])
+    check("its resources are deleted", [kind for kind in kinds if after[kind] != before[kind]], [])
 
 
 def check_invocation(function: str, sample: str, *, failed: list[int]) -> None:
-    """``failed`` has the positions of the records that the response must report."""
+    """Invokes the function with a sample event and checks its response.
+
+    ``failed`` has the positions of the records that the response must report.
+    """
     event = json.loads((ROOT / "tests" / "events" / sample).read_bytes())
-    numbers = [event["Records"][each]["kinesis"]["sequenceNumber"] for each in failed]
-    expected = {"batchItemFailures": [{"itemIdentifier": each} for each in numbers]}
+    numbers = [event["Records"][index]["kinesis"]["sequenceNumber"] for index in failed]
+    expected = {"batchItemFailures": [{"itemIdentifier": number} for number in numbers]}
     check(f"{function} returns {expected} for {sample}", invoke(function, event), expected)
 
 
@@ -89,9 +95,13 @@ def stages(folder: Path) -> None:
     for change in CHANGES:
         prod += ["-c", change]
         cdk(folder, *DEPLOY, *prod)
-    found = outputs("shardlane-prod")
-    policy = variables(found["StandardFunctionName"])["FAILURE_POLICY"]
-    check("-c overrides are deployed", (policy, "OnFailureBucketName" in found), ("drop", True))
+    stack_outputs = outputs("shardlane-prod")
+    policy = variables(stack_outputs["StandardFunctionName"])["FAILURE_POLICY"]
+    check(
+        "-c overrides are deployed",
+        (policy, "OnFailureBucketName" in stack_outputs),
+        ("drop", True),
+    )
     cdk(folder, *DESTROY)
     cdk(folder, *DESTROY, *prod)
 
@@ -109,7 +119,8 @@ def example(folder: Path) -> None:
     check("a bad record is parked with its successor", len(parked("billing")), 2)
     check("the successor is redriven", redrive_skipping_first("billing"), 1)
     dashboards = [
-        each["DashboardName"] for each in client("cloudwatch").list_dashboards()["DashboardEntries"]
+        entry["DashboardName"]
+        for entry in client("cloudwatch").list_dashboards()["DashboardEntries"]
     ]
     check("the dashboard exists", f"billing-billing-{REGION}" in dashboards, True)
     cdk(folder, *DESTROY, *context)
@@ -120,9 +131,9 @@ def upgrade(folder: Path) -> None:
     write_app(folder, extract(FOUR_STACK_RELEASE, folder / "release"), FOUR_STACK_STAGE)
     cdk(folder, *DEPLOY)
     old = outputs("shardlane-old")
-    good = {"seq": 0, "sent_ms": 0, "scheduled_ms": 0}
-    large = good | {"fill": "x" * 400_000}  # That release stores this payload in S3.
-    put(old["StreamName"], b"bad", json.dumps(large).encode(), json.dumps(good).encode())
+    payload = {"seq": 0, "sent_ms": 0, "scheduled_ms": 0}
+    large_payload = payload | {"fill": "x" * 400_000}  # That release stores this payload in S3.
+    put(old["StreamName"], b"bad", json.dumps(large_payload).encode(), json.dumps(payload).encode())
     client("dynamodb").put_item(TableName=old["LeaseTableName"], Item=LEASE)
     wait_until(lambda: len(parked(old["StandardFunctionName"])) == 3)
     data = stored(old)
@@ -153,9 +164,13 @@ def verification(folder: Path) -> None:
     assembly = synthesize_stack(plan, folder, stack.name, ACCOUNT, REGION, DEFAULT_QUALIFIER)
     try:
         stack.deploy(assembly, None)
-        created = {name: len(items - before[name]) for name, items in inventory().items()}
-        check("every kind of resource is created", [x for x in created if not created[x]], [])
-        names = {each.name for each in stack.metrics()}
+        new_counts = {name: len(items - before[name]) for name, items in inventory().items()}
+        check(
+            "every kind of resource is created",
+            [kind for kind in new_counts if not new_counts[kind]],
+            [],
+        )
+        names = {metric.name for metric in stack.metrics()}
         check("dashboards and alarms are read", {"IncomingBytes", "ParkedKeys"} <= names, True)
         response = invoke(f"{stack.name}-{PARK}", redrive_event())
         check("its function redrives its lot", response["shardlane"]["redrive"]["error"], "")
@@ -167,7 +182,7 @@ def verification(folder: Path) -> None:
 
 def inventory() -> dict[str, set[str]]:
     def names(items: Any, key: str) -> set[str]:
-        return {each[key] for each in items}
+        return {item[key] for item in items}
 
     bucket = f"cdk-{DEFAULT_QUALIFIER}-assets-{ACCOUNT}-{REGION}"
     return {
@@ -254,17 +269,17 @@ def invoke(function: str, event: dict[str, Any]) -> Any:
 
 
 def parked(function: str) -> list[str]:
-    """The sequence numbers parked under the table and consumer name that the function uses."""
+    """Returns the sequence numbers of the records in the function's parking lot."""
     settings = variables(function)
     items = client("dynamodb").scan(TableName=settings["PARKING_TABLE"])["Items"]
     prefix = f"lot#{settings['PARKING_CONSUMER']}#"
     return sorted(
-        each["sequence_number"]["S"] for each in items if each["pk"]["S"].startswith(prefix)
+        item["sequence_number"]["S"] for item in items if item["pk"]["S"].startswith(prefix)
     )
 
 
 def redrive_skipping_first(function: str) -> Any:
-    """Returns the number of records handled."""
+    """Redrives ``KEY``, skipping its first record, and returns the number of records handled."""
     key_hash = hashlib.sha256(KEY.encode()).hexdigest()
     response = invoke(function, redrive_event([key_hash], skip_first="rehearsal"))
     return response["shardlane"]["redrive"]["keys"][key_hash]["handled"]
@@ -281,15 +296,18 @@ def stored(stage: Outputs) -> dict[str, list[Any]]:
         Bucket=stage["ParkingBucketName"], Prefix=f"shardlane/{stage['StandardParkingConsumer']}/"
     )
     return {
-        "stream": [each["SequenceNumber"] for each in records],
+        "stream": [record["SequenceNumber"] for record in records],
         "parked": parked(stage["StandardFunctionName"]),
-        "s3": [each["Key"] for each in objects.get("Contents", ())],
+        "s3": [item["Key"] for item in objects.get("Contents", ())],
         "leases": client("dynamodb").scan(TableName=stage["LeaseTableName"])["Items"],
     }
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """Returns at the timeout too, so that the following check reports what is missing."""
+    """Waits until the condition is true, for at most ``TIMEOUT_S``.
+
+    A timeout raises no error, so that the following check reports what is missing.
+    """
     deadline = time.monotonic() + TIMEOUT_S
     while not condition() and time.monotonic() < deadline:
         time.sleep(0.5)
@@ -302,14 +320,17 @@ def check(claim: str, actual: object, expected: object) -> None:
 
 
 def main() -> None:
-    parts = {each.__name__: each for each in (default, example, upgrade, stages, verification)}
+    parts = {
+        function.__name__: function
+        for function in (default, example, upgrade, stages, verification)
+    }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts, nargs="+", help="run only these parts")
     only = parser.parse_args().only
     with tempfile.TemporaryDirectory() as name, emulator(Path(name)) as environment:
         os.environ.clear()
         os.environ.update(environment)
-        # An app's cdk.json runs python3, as in an activated environment.
+        # Put this environment first on PATH, because an app's cdk.json runs python3.
         os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
         cdk(Path(name), "bootstrap", f"aws://{ACCOUNT}/{REGION}")
         for part in only or parts:

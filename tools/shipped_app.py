@@ -8,7 +8,10 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 SHIPPED_CDK_JSON = ROOT / "tests" / "shipped_cdk.json"
 COPIED = ("app.py", "shardlane_cdk.py", "stacks", "functions")
-"""The app finds ``cdk.json`` from the real path of its code, so a link would lead to the clone."""
+"""The paths that are copied instead of linked.
+
+The app finds ``cdk.json`` from the real path of its code, so a link would lead to the clone.
+"""
 OMITTED = ("cdk.json", "cdk.out", "out", "__pycache__")
 
 

@@ -83,7 +83,10 @@ def processor(seeds: int, _: int) -> Run:
 
 
 def tests(*paths: str, **environment: str) -> Callable[[int, int], Run]:
-    """Runs test files. ``{amount}`` and ``{seed}`` are filled in in the ``environment``."""
+    """Returns a function that builds the pytest command for these files.
+
+    It substitutes ``{amount}`` and ``{seed}`` in the values of ``environment``.
+    """
     return lambda amount, seed: Run(
         [*PYTEST, *paths],
         {name: value.format(amount=amount, seed=seed) for name, value in environment.items()},
@@ -173,15 +176,15 @@ def passed(soak: Soak, share: float, seed: int) -> bool:
     run = soak.run(amount, seed)
     print(f"== {soak.name}: {amount} {soak.unit}, seed {seed}", flush=True)
     started_s = time.monotonic()
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, *run.arguments], cwd=ROOT, env=os.environ | run.environment, check=False
     )
-    took_s = time.monotonic() - started_s
-    if done.returncode == 0:
-        print(f"== {soak.name}: passed in {took_s:.0f} s", flush=True)
+    elapsed_s = time.monotonic() - started_s
+    if process.returncode == 0:
+        print(f"== {soak.name}: passed in {elapsed_s:.0f} s", flush=True)
         return True
     print(
-        f"== {soak.name}: FAILED after {took_s:.0f} s with seed {seed}; again:\n   {run}",
+        f"== {soak.name}: FAILED after {elapsed_s:.0f} s with seed {seed}; again:\n   {run}",
         flush=True,
     )
     return False
@@ -197,13 +200,13 @@ def main() -> int:
         "--share", type=float, default=1.0, help="of the full amounts, e.g. 0.01 (default: 1)"
     )
     parser.add_argument("--seed", type=int, help="default: a new one")
-    given = parser.parse_args()
-    seed = random.SystemRandom().randrange(10**9) if given.seed is None else given.seed
-    chosen = [soak for soak in SOAKS if given.only is None or soak.name in given.only]
-    failed = [soak.name for soak in chosen if not passed(soak, given.share, seed)]
-    if failed:
-        print(f"failed: {', '.join(failed)}")
-    return 1 if failed else 0
+    args = parser.parse_args()
+    seed = random.SystemRandom().randrange(10**9) if args.seed is None else args.seed
+    soaks = [soak for soak in SOAKS if args.only is None or soak.name in args.only]
+    failed_names = [soak.name for soak in soaks if not passed(soak, args.share, seed)]
+    if failed_names:
+        print(f"failed: {', '.join(failed_names)}")
+    return 1 if failed_names else 0
 
 
 if __name__ == "__main__":

@@ -41,16 +41,16 @@ def synthesize(folder: Path) -> Path:
     from aws_cdk import App
 
     app = App(outdir=str(folder), analytics_reporting=False)
-    _stack(app, "polled")
-    _stack(app, "pushed", fan_out_arn=FAN_OUT_ARN)
-    _stack(
+    _add_stack(app, "polled")
+    _add_stack(app, "pushed", fan_out_arn=FAN_OUT_ARN)
+    _add_stack(
         app,
         "stopping",
         fan_out_arn=FAN_OUT_ARN,
         mapping={"policy": "stop", "batching_window_s": 45},
         alarms={"retention_hours": 168},
     )
-    _stack(
+    _add_stack(
         app,
         "tuned",
         fan_out_arn=FOREIGN_FAN_OUT_ARN,
@@ -58,8 +58,8 @@ def synthesize(folder: Path) -> Path:
         alarms={"lag_window_min": 21},
     )
     latest = {"starting_position": "LATEST", "retry_attempts": 100}
-    _stack(app, "paused", fan_out_arn=FAN_OUT_ARN, mapping=latest, paused=True)
-    _stack(
+    _add_stack(app, "paused", fan_out_arn=FAN_OUT_ARN, mapping=latest, paused=True)
+    _add_stack(
         app,
         "waiting",
         fan_out_arn=FOREIGN_FAN_OUT_ARN,
@@ -67,12 +67,12 @@ def synthesize(folder: Path) -> Path:
         alarms={"retention_hours": 168},
         paused=True,
     )
-    _stack(app, "aging", mapping={"policy": "drop", "filters": [UNSUPPORTED]}, paused=True)
+    _add_stack(app, "aging", mapping={"policy": "drop", "filters": [UNSUPPORTED]}, paused=True)
     app.synth()
     return folder
 
 
-def _stack(
+def _add_stack(
     app: App,
     name: str,
     *,
@@ -81,7 +81,10 @@ def _stack(
     alarms: dict[str, Any] | None = None,
     paused: bool | None = None,
 ) -> None:
-    """The stack ``tuned`` also has an alias, a topic, an encrypted stream and a bounded lot."""
+    """Adds a stack with one ``KeyedConsumer`` to the app.
+
+    The stack ``tuned`` also has an alias, a topic, an encrypted stream and a bounded lot.
+    """
     from aws_cdk import Environment, Stack, aws_iam, aws_kinesis, aws_kms, aws_lambda, aws_sns
 
     from stacks.constructs import AlarmProps, ConsumerDashboard, KeyedConsumer, MappingProps
