@@ -196,8 +196,8 @@ class Progress:
     def update(self, text: str, fraction_done: float = 0.0) -> None:
         now_s = time.monotonic()
         is_due = now_s - self._printed_s >= PROGRESS_INTERVAL_S and text != self._text
-        # sys.stderr is None if the command was started with standard error closed.
-        if not (is_due or self._status.was_erased) or sys.stderr is None:
+        # A standard stream is None if it was closed when the command started.
+        if not (is_due or self._status.was_erased) or None in (sys.stdout, sys.stderr):
             return
         self._printed_s, self._text, left = now_s, text, ""
         if 0 < fraction_done < 1:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -26,7 +28,13 @@ class ResendProgress:
         # SQS's count is approximate, and further messages can arrive during the resend.
         total = max(self._expected_messages, self._message_number)
         counts = f"{pluralize(self._sent, 'record')} sent, {self._failed:,} failed"
-        self._progress.update(f"Message {self._message_number:,} of {total:,}: {counts}{suffix}")
+        text = f"Message {self._message_number:,} of {total:,}: {counts}{suffix}"
+        try:
+            self._progress.update(text)
+        except OSError:
+            # The resend continues without its progress. Standard error is redirected so that
+            # Python does not retry the failed write when it exits.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
     def track(self, send: Callable[[], str]) -> str:
         """Calls ``send`` and returns its result, which is the reason for a failure or is empty.

@@ -1,9 +1,10 @@
 """What a resend shows on standard error while it runs."""
 
 import io
+import os
 import sys
 import threading
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
@@ -66,6 +67,26 @@ def test_resend_works_without_standard_error(discarded):
     with redirect_stderr(None):
         assert "Message 1" not in discarded.redrive(*S3)
     assert discarded.handled == ["b1"]
+
+
+def test_resend_continues_if_standard_error_is_a_broken_pipe(discarded):
+    discarded.discard(S3, ("bob", b"b1"), ("bob", b"b2"))
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w", encoding="utf-8") as stderr, redirect_stderr(stderr):
+        discarded.redrive(*S3)
+    assert discarded.handled == ["b1", "b2"]
+
+
+def test_resend_in_a_terminal_works_without_standard_output(discarded, monkeypatch):
+    monkeypatch.setattr("shardlane_cli.common.terminal.get_terminal_columns", lambda _: 80)
+    discarded.discard(S3, ("bob", b"b1"))
+    events = []
+    # The usual function would write its metrics to this process's standard output.
+    discarded.handler = lambda event, context: events.append(event)
+    with redirect_stdout(None):
+        discarded.redrive(*S3)
+    assert len(events) == 1
 
 
 def test_error_in_a_terminal_restores_standard_output(discarded, monkeypatch):
