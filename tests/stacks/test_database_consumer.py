@@ -1,9 +1,11 @@
 """Checks the template of the PostgreSQL example in docs/getting-started/own-consumer.md."""
 
 import json
+from argparse import Namespace
 
 import pytest
 
+from shardlane_lab.cli.options import template
 from shardlane_lab.dashboard import read_dashboard
 from tests.stacks.construct_helpers import warnings_of
 from tests.stacks.deployment import conflicts, lost, replaced
@@ -103,6 +105,12 @@ def test_the_example_causes_no_lookup_warning_or_replacement(dev, app):
     assert warnings_of(app, "shardlane-dev") == []
     before = dev.shipped
     assert lost(before, app) == conflicts(before, app) == replaced(before, app) == []
+
+
+def test_an_experiment_does_not_need_the_database(app):
+    mappings = template(Namespace(assembly=app.folder, context=None)).mappings
+    functions = [mapping.function for mapping in mappings]
+    assert functions == ["order-latency-standard", "order-latency-efo"]
 
 
 def test_the_latency_has_its_own_graph(app):

@@ -48,14 +48,14 @@ def add_app(parser: argparse.ArgumentParser, default: str = "the current folder"
     parser.add_argument(
         "-c",
         "--context",
-        type=_context,
+        type=_parse_context,
         action="append",
         metavar="KEY=VALUE",
         help="CDK context value, such as stage=prod; can be repeated",
     )
 
 
-def _context(text: str) -> tuple[str, str]:
+def _parse_context(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not name or not equals:
         raise argparse.ArgumentTypeError(f"must have the form KEY=VALUE, got {text!r}")
@@ -63,13 +63,21 @@ def _context(text: str) -> tuple[str, str]:
 
 
 def template(given: argparse.Namespace, context: Mapping[str, object] | None = None) -> Template:
-    """The template that the options name, synthesized anew (with ``context`` over theirs) unless
-    an assembly was given. The measured functions get local builds of their own packages."""
+    """Returns the template for an experiment, from ``--assembly`` or from a new synthesis.
+
+    ``context`` overrides ``-c``. The measured functions get local builds of their own packages.
+    """
     from shardlane_lab.aws.local_packages import with_local_packages
-    from shardlane_lab.aws.template import read_assembly
+    from shardlane_lab.aws.template import read_assembly, read_supported
 
     folder = assembly_folder(given, context)
-    deployed = read_assembly(folder)
+    deployed = read_supported(folder)
+    consumers = [deployed.function(mapping.function) for mapping in deployed.mappings]
+    labels = {function.environment.get("LABEL") for function in consumers}
+    if not {"lambda-standard", "lambda-efo"} <= labels:
+        # The experiment may need a consumer that was skipped, so raise the reason. It does not need
+        # one that was added to the measurement app, such as a function with a database.
+        deployed = read_assembly(folder)
     functions = (
         with_local_packages(function, folder) if "LABEL" in function.environment else function
         for function in deployed.functions
@@ -82,7 +90,7 @@ def assembly_folder(given: argparse.Namespace, context: Mapping[str, object] | N
     from shardlane_lab.aws.assembly import synthesize
 
     if given.assembly is None:
-        app = given.app or _default_app(given)
+        app = given.app or _find_default_app(given)
         return synthesize(app, ASSEMBLY, {**dict(given.context or ()), **(context or {})})
     if given.context:
         raise LabError("--context applies during synthesis; use --app instead of --assembly")
@@ -92,10 +100,10 @@ def assembly_folder(given: argparse.Namespace, context: Mapping[str, object] | N
     return folder
 
 
-def _default_app(given: argparse.Namespace) -> Path:
-    """The current folder, except that experiments fall back to the built-in measurement app."""
-    here = Path()
-    if given.command == "demo":
-        return here if is_measurement_app(here) else bundled_app()
-    is_experiment = given.command == "run" or (given.command == "dashboard" and given.run)
-    return bundled_app() if is_experiment and not (here / "cdk.json").is_file() else here
+def _find_default_app(args: argparse.Namespace) -> Path:
+    """Returns the current folder. An experiment falls back to the built-in measurement app."""
+    folder = Path()
+    if args.command == "demo":
+        return folder if is_measurement_app(folder) else bundled_app()
+    is_experiment = args.command == "run" or (args.command == "dashboard" and args.run)
+    return bundled_app() if is_experiment and not (folder / "cdk.json").is_file() else folder
