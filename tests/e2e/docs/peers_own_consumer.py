@@ -134,14 +134,15 @@ def test_every_row_is_committed_in_its_keys_order(reader):
         assert reader.run(". out/env; " + repair).endswith(block_with("bob|1|990"))
         assert reader.parked_for_bob() == 0
 
-        # The page has neither a lost connection nor repeated orders.
+        # After a lost connection, send new orders with the same numbers, and each one twice.
         reader.sql("select pg_terminate_backend(pid) from pg_stat_activity where usename='billing'")
         script = reader.folder / "send.py"
-        script.write_text(script.read_text().replace('"9.90"', "990").replace(")]", ")] * 2"))
+        source = script.read_text().replace('"9.90"', "990")
+        script.write_text(source + source.splitlines()[-1])
         reader.run(block_with("python send.py"))
-        wait_until(lambda: "7" in reader.committed("alice") and "6" in reader.committed("bob"))
-        assert reader.committed("alice") == ["3", "7"]
-        assert reader.committed("bob") == ["0", "1", "2", "4", "5", "6"]
+        wait_until(lambda: len(reader.committed("alice")) > 1 and len(reader.committed("bob")) > 5)
+        assert reader.committed("alice") == ["3"] * 2
+        assert reader.committed("bob") == ["0", "1", "2"] * 2
 
         traces = traces_of_a_sampled_call(reader)
     assert "GetSecretValue" in traces
