@@ -19,29 +19,29 @@ def with_nested(stacks: Iterable[Stack], skip: Callable[[Stack, str, str], None]
 
     ``skip`` receives the parent, the logical ID and the reason for each one that cannot be loaded.
     """
-    found = list(stacks)
-    limit = len(found) + MAX_NESTED_STACKS
-    for parent in found:  # The list grows during the loop.
+    all_stacks = list(stacks)
+    limit = len(all_stacks) + MAX_NESTED_STACKS
+    for parent in all_stacks:  # The list grows during the loop.
         for logical_id, resource in parent.resources.items():
             if resource["Type"] != NESTED_STACK:
                 continue
             try:
-                if len(found) >= limit:
+                if len(all_stacks) >= limit:
                     raise TemplateError(f"there are more than {MAX_NESTED_STACKS} nested stacks")
-                found.append(_load(parent, logical_id))
+                all_stacks.append(_load(parent, logical_id))
             except (InputError, TemplateError) as error:
                 skip(parent, logical_id, str(error))
-    return found
+    return all_stacks
 
 
 def _load(parent: Stack, logical_id: str) -> Stack:
-    """A nested stack has no asset manifest of its own, so it keeps its parent's assets."""
+    """Loads a nested stack. It keeps its parent's assets, because it has no asset manifest."""
     url = parent.resources[logical_id].get("Properties", {}).get("TemplateURL")
     if (file := find_template_asset(url, parent.assets)) is None:
         raise TemplateError("the template of this nested stack is not part of the cloud assembly")
     template = parse_template(read_text(file), str(file))
-    # A macro such as AWS::Include has no type.
-    resources = {name: {"Type": name} | each for name, each in template.resources.items()}
+    # A macro such as AWS::Include has no type, so its name is used as the type.
+    resources = {name: {"Type": name} | resource for name, resource in template.resources.items()}
     return replace(
         parent,
         name=f"{parent.name}-{shorten_logical_id(logical_id, parent.resources)}",

@@ -24,11 +24,12 @@ _BOOLEANS = (
 
 
 def typed(properties: Properties) -> dict[str, Any]:
-    """Converts the properties that local services use. Raises ``TemplateError``."""
-    return {name: _converted(name, value) for name, value in properties.items()}
+    """Returns the properties with numeric and Boolean strings converted, for those that the local
+    services use. Raises ``TemplateError`` for an invalid value."""
+    return {name: _convert(name, value) for name, value in properties.items()}
 
 
-def _converted(name: str, value: Any) -> Any:
+def _convert(name: str, value: Any) -> Any:
     if name == "TimeToLiveSpecification":
         return typed(value)
     if not isinstance(value, str):

@@ -15,12 +15,13 @@ from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.errors import ServiceError
 
 BETWEEN_SUBSCRIPTIONS_S = 5.0
-"""A new subscription is rejected within five seconds of the last."""
+"""The minimum time between subscriptions to a shard. Kinesis rejects an earlier one."""
 RESUBSCRIBE_DELAY_S = 1.0
-"""The delay is constant, because a backoff would only delay the shard's records further."""
+"""The wait after a rejected subscription. It is constant, because a backoff would only delay the
+shard's records further."""
 SILENCE_S = 35.0
-"""An idle subscription gets an event every few seconds, so one that is silent this long has
-failed."""
+"""How long a subscription can go without an event before it counts as failed. Even an idle
+subscription gets an event every few seconds."""
 TRANSIENT_ERRORS = frozenset(
     {
         "ProvisionedThroughputExceededException",
@@ -112,7 +113,8 @@ class EventSource:
     rng: random.Random
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> dict[str, Any]:
-        """Retry transient errors and broken connections. Other errors raise ``ServiceError``."""
+        """Calls a Kinesis operation, and retries after transient errors and broken connections.
+        Other errors raise ``ServiceError``."""
         ceiling_s = 0.2
         while True:
             try:
@@ -120,8 +122,8 @@ class EventSource:
             except ServiceError as error:
                 if error.code not in TRANSIENT_ERRORS:
                     raise
-            except ConnectionError as broken:
-                log.debug("%s got no response: %r", operation, broken)
+            except ConnectionError as connection_error:
+                log.debug("%s got no response: %r", operation, connection_error)
             await asyncio.sleep(self.rng.uniform(0.0, ceiling_s))
             ceiling_s = min(5.0, ceiling_s * 2)
 
@@ -147,9 +149,9 @@ class Poller:
             response = await self._poll(iterator)
             self._shard.add(response["Records"], clock())
             iterator = response.get("NextShardIterator")
-            behind = response["MillisBehindLatest"] > 0
+            is_behind = response["MillisBehindLatest"] > 0
             if iterator is not None:
-                due_s = started_s + self._source.timing.next_s(behind, self._source.rng)
+                due_s = started_s + self._source.timing.next_s(is_behind, self._source.rng)
                 await asyncio.sleep(max(0.0, due_s - clock()))
         self._shard.close()
 
@@ -160,9 +162,9 @@ class Poller:
         except ServiceError as error:
             if error.code != "ExpiredIteratorException":
                 raise
-        last = self._shard.last_read
-        after = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": last}
-        return await self._poll(await self._open(after if last else self._again))
+        last_number = self._shard.last_read
+        position = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": last_number}
+        return await self._poll(await self._open(position if last_number else self._again))
 
     async def _open(self, position: Position) -> str:
         request = {
@@ -200,8 +202,8 @@ class Subscriber:
             await self._drain(await self._subscribe(self._next))
 
     async def _drain(self, events: AsyncGenerator[dict[str, Any], None]) -> None:
-        """Takes the events of one subscription until it ends or breaks. Raises ``ServiceError``
-        for a permanent error."""
+        """Adds a subscription's records to the backlog until the subscription ends or fails. Raises
+        ``ServiceError`` for a permanent error."""
         clock = asyncio.get_running_loop().time
         self.positioned.set()
         async with aclosing(events):
@@ -211,8 +213,8 @@ class Subscriber:
                         event = await anext(events)
                 except StopAsyncIteration:
                     return
-                except (ConnectionError, TimeoutError) as broken:
-                    log.debug("a subscription failed: %r", broken)
+                except (ConnectionError, TimeoutError) as connection_error:
+                    log.debug("a subscription failed: %r", connection_error)
                     return
                 except ServiceError as error:
                     _raise_unless_transient(error)

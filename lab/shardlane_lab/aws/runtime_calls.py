@@ -18,8 +18,8 @@ class RuntimeCalls:
     def next(self) -> tuple[bytes, dict[str, Any]]:
         """Wait for an invocation, and return its event and headers."""
         event, headers = self._request("GET", "next")
-        deadline = "Lambda-Runtime-Deadline-Ms"
-        return event, headers | {deadline: int(headers[deadline])}
+        deadline_header = "Lambda-Runtime-Deadline-Ms"
+        return event, headers | {deadline_header: int(headers[deadline_header])}
 
     def post_invocation_result(self, request_id: str, result: bytes, *_headers: object) -> None:
         self._request("POST", f"{request_id}/response", result)

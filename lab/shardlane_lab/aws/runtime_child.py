@@ -22,8 +22,8 @@ def _end_with_parent(stdin: int) -> None:
 
 def end_group_with_lab() -> None:
     """Starts a thread that kills this process group when standard input closes."""
-    stdin, nothing = os.dup(0), os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)  # As on AWS, the handler's standard input is empty.
+    stdin, devnull = os.dup(0), os.open(os.devnull, os.O_RDONLY)
+    os.dup2(devnull, 0)  # As on AWS, the handler's standard input is empty.
     threading.Thread(target=_end_with_parent, args=(stdin,), daemon=True).start()
 
 
@@ -36,11 +36,11 @@ def main() -> None:
         from shardlane_lab.aws.runtime_calls import RuntimeCalls
 
         lambda_runtime_client.runtime_client = RuntimeCalls(os.environ["AWS_LAMBDA_RUNTIME_API"])
-    if visible := sys.argv[2:]:
+    if package_lists := sys.argv[2:]:
         from shardlane_lab.aws.import_filter import ImportFilter
 
         del sys.argv[2:]
-        ImportFilter(*(names.split(",") for names in visible)).install()
+        ImportFilter(*(names.split(",") for names in package_lists)).install()
     run(["awslambdaric", sys.argv[1]])
 
 

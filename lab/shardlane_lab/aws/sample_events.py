@@ -14,7 +14,7 @@ from shardlane_lab.kinesis.account import LOCAL_ACCOUNT, LOCAL_REGION
 
 _ARRIVAL = "approximateArrivalTimestamp"
 _LOAD_TIMES = ("sent_ms", "scheduled_ms")
-"""The producer's times in a payload of the measurement app."""
+"""The payload fields in which the measurement app's producer writes its timestamps."""
 
 
 def event_of(payload: bytes, key: str, stream: str, now_ms: float) -> dict[str, Any]:
@@ -32,23 +32,25 @@ def event_of(payload: bytes, key: str, stream: str, now_ms: float) -> dict[str, 
 
 
 def arrived_at(event: dict[str, Any], now_ms: float) -> dict[str, Any]:
-    """Returns a copy in which the newest record arrived at ``now_ms``. Intervals are kept."""
+    """Returns a copy of the event in which the newest record arrived at ``now_ms``. The intervals
+    between the records stay the same."""
     event = copy.deepcopy(event)
     try:
-        records = [each["kinesis"] for each in event["Records"]]
-        shift_s = now_ms / 1000 - max((each[_ARRIVAL] for each in records), default=0)
+        records = [record["kinesis"] for record in event["Records"]]
+        shift_s = now_ms / 1000 - max((record[_ARRIVAL] for record in records), default=0)
     except (KeyError, TypeError) as error:
         raise LabError(
             f"--now requires a Kinesis event with a numeric {_ARRIVAL} in every record"
         ) from error
     for record in records:
         record[_ARRIVAL] = round(record[_ARRIVAL] + shift_s, 3)
-        with suppress(KeyError, TypeError, ValueError, RecursionError):  # It is another payload.
-            record["data"] = _shifted_load(record["data"], round(shift_s * 1000))
+        # A payload that is not from the measurement app stays unchanged.
+        with suppress(KeyError, TypeError, ValueError, RecursionError):
+            record["data"] = _shift_load_times(record["data"], round(shift_s * 1000))
     return event
 
 
-def _shifted_load(data: str, shift_ms: int) -> str:
+def _shift_load_times(data: str, shift_ms: int) -> str:
     payload = json.loads(base64.b64decode(data))
     if not (isinstance(payload, dict) and payload.keys() >= {"seq", "sent_ms"}):
         return data

@@ -40,9 +40,10 @@ KEPT_LINES = 10_000
 """How many of its last log lines an invocation's result keeps. The callback receives all lines."""
 _API = "/2018-06-01/runtime"
 _JSON = {"Content-Type": "application/json"}
-"""Every response needs this header, or the runtime client crashes with a segmentation fault."""
+"""The header of every Runtime API response. Without it, the runtime client crashes with a
+segmentation fault."""
 _KEPT = ("PATH", "SYSTEMROOT", "VIRTUAL_ENV", "LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
-"""The inherited variables, which the interpreter may need in order to start."""
+"""The variables that a sandbox inherits from the lab, because Python may need them to start."""
 _IMPORT_FAILURE = re.compile(
     r"No module named|(?:Import|ImportModule|ModuleNotFound|PackageNotFound)Error"
 )
@@ -99,13 +100,13 @@ class FunctionConfig:
     process keeps running, and all processes share one temporary folder."""
 
     def __post_init__(self) -> None:
-        for name, value, least, most in (
+        for name, value, minimum, maximum in (
             ("timeout_s", self.timeout_s, 0, 5_400),
             ("memory_mb", self.memory_mb, 128, 32_768),
         ):
-            if not least <= value <= most or not value:
+            if not minimum <= value <= maximum or not value:
                 raise ValueError(
-                    f"{self.name}: {name} must be from {least} to {most}, got {value:g}"
+                    f"{self.name}: {name} must be from {minimum} to {maximum}, got {value:g}"
                 )
         for folder in (self.code_folder, *self.layer_folders):
             if not folder.is_dir():
@@ -198,14 +199,14 @@ class Sandbox:
         self._events: asyncio.Queue[tuple[dict[str, str], bytes]] = asyncio.Queue()
         self._outcome: asyncio.Future[InvokeResult | None] = loop.create_future()
         self._request_id = ""
-        self._api = HttpServer(self._answer)
+        self._api = HttpServer(self._handle_request)
         self._logs: LogPipe | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._killed = False
         self._needs_package_hint = config.visible_packages is not None
         self._unusable = False
         self.stale = False
-        """The execution environment is retired, for example because its code was edited."""
+        """Whether the sandbox must not be reused, for example because its code was edited."""
         self.overrunning = False
         """The handler is still running after a timeout that was not enforced."""
 
@@ -235,7 +236,8 @@ class Sandbox:
                 # With -m, the working directory comes first on the import path.
                 cwd=self._config.code_folder,
                 env={"TMPDIR": str(self.temp_folder)} | environment,
-                stdin=asyncio.subprocess.PIPE,  # This pipe closes however the lab ends.
+                # The child exits when this pipe closes, which happens even if the lab is killed.
+                stdin=asyncio.subprocess.PIPE,
                 stdout=self._logs.write_fd,
                 stderr=self._logs.write_fd,
                 # Only the lab receives Ctrl+C, so that it can stop its sandboxes in order. A
@@ -245,9 +247,9 @@ class Sandbox:
         finally:
             self._logs.close_write_end()
         limit_s = self._config.timeout_s + (0 if self._after_reset else INIT_LIMIT_S)
-        problem = await self._within(self._ready, limit_s)
-        self._unusable = problem is not None
-        return problem
+        init_failure = await self._wait_for_result(self._ready, limit_s)
+        self._unusable = init_failure is not None
+        return init_failure
 
     async def run(self, event: bytes) -> InvokeResult:
         """Invokes the handler with ``event``, and starts the process first if necessary. After a
@@ -256,26 +258,26 @@ class Sandbox:
         self._request_id = str(uuid.uuid4())
         clock = asyncio.get_running_loop().time
         result, init_duration_ms = None, None
-        begun_s = clock()
+        start_s = clock()
         if self._process is None:
             result = await self.start()
             if not self._after_reset:
-                init_duration_ms, begun_s = (clock() - begun_s) * 1000, clock()
+                init_duration_ms, start_s = (clock() - start_s) * 1000, clock()
         self._write(f"START RequestId: {self._request_id} Version: $LATEST")
         if result is None:
             self._unusable = True
             self._outcome = asyncio.get_running_loop().create_future()
-            remaining_s = begun_s + self._config.timeout_s - clock()
-            self._events.put_nowait((self._headers(remaining_s), event))
-            result = await self._within(self._outcome, remaining_s)
+            remaining_s = start_s + self._config.timeout_s - clock()
+            self._events.put_nowait((self._build_headers(remaining_s), event))
+            result = await self._wait_for_result(self._outcome, remaining_s)
             assert result is not None
-            kind = (result.error or {}).get("errorType")
-            self._unusable = kind in _ENDS_RUNTIME and not self.overrunning
-        return self._reported(
+            error_type = (result.error or {}).get("errorType")
+            self._unusable = error_type in _ENDS_RUNTIME and not self.overrunning
+        return self._report(
             replace(
                 result,
                 request_id=self._request_id,
-                duration_ms=(clock() - begun_s) * 1000,
+                duration_ms=(clock() - start_s) * 1000,
                 init_duration_ms=init_duration_ms,
             )
         )
@@ -292,19 +294,21 @@ class Sandbox:
 
     # --- the process --------------------------------------------------------------------------
 
-    async def _within(
-        self, answer: asyncio.Future[InvokeResult | None], limit_s: float
+    async def _wait_for_result(
+        self, outcome: asyncio.Future[InvokeResult | None], limit_s: float
     ) -> InvokeResult | None:
-        """Waits for ``answer``, a timeout or the process's exit, and returns the matching result
-        after reading the output so far."""
+        """Waits for ``outcome``, a timeout or the process's exit. Then reads the pending log
+        output, and returns the result of whichever came first."""
         assert self._process is not None
-        over = asyncio.ensure_future(self._process.wait())
+        exit_task = asyncio.ensure_future(self._process.wait())
         try:
-            await asyncio.wait((answer, over), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(
+                (outcome, exit_task), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED
+            )
         finally:
-            over.cancel()
-        if answer.done():
-            result = answer.result()
+            exit_task.cancel()
+        if outcome.done():
+            result = outcome.result()
         elif self._process.returncode is None:
             self.overrunning = self._ready.done() and not self._config.enforce_timeout
             if not self.overrunning:
@@ -312,7 +316,7 @@ class Sandbox:
             reason = f"Task timed out after {self._config.timeout_s:.2f} seconds"
             result = ended("Sandbox.Timedout", reason, self._request_id)
         else:
-            reason = _exit_reason(self._process.returncode)
+            reason = _describe_exit(self._process.returncode)
             result = ended("Runtime.ExitError", reason, self._request_id)
         if self._logs is not None:  # The pipe is closed if the sandbox was stopped in the meantime.
             self._logs.drain()
@@ -326,11 +330,11 @@ class Sandbox:
 
     # --- the Runtime API ----------------------------------------------------------------------
 
-    def _answer(self, request: Request, reply: Reply) -> None:
+    def _handle_request(self, request: Request, reply: Reply) -> None:
         if request.path == f"{_API}/invocation/next":
             self.overrunning = False
             _settle(self._ready, None)
-            self._api.run(self._next(reply))
+            self._api.run(self._send_next_event(reply))
         elif request.path == f"{_API}/init/error":
             _settle(self._ready, failure(json.loads(request.body)))
             reply.send(202, _JSON, b"{}")
@@ -351,11 +355,11 @@ class Sandbox:
             _settle(self._outcome, InvokeResult(payload=json.loads(request.body or b"null")))
             reply.send(202, _JSON, b"{}")
 
-    async def _next(self, reply: Reply) -> None:
+    async def _send_next_event(self, reply: Reply) -> None:
         headers, event = await self._events.get()
         reply.send(200, _JSON | headers, event)
 
-    def _headers(self, remaining_s: float) -> dict[str, str]:
+    def _build_headers(self, remaining_s: float) -> dict[str, str]:
         now_ms = system_wall_ms()
         trace = f"Root=1-{int(now_ms / 1000):08x}-{uuid.uuid4().hex[:24]};Sampled=0"
         return {
@@ -374,10 +378,10 @@ class Sandbox:
             self._needs_package_hint = False
             self._write(_PACKAGE_HINT)
 
-    def _reported(self, result: InvokeResult) -> InvokeResult:
+    def _report(self, result: InvokeResult) -> InvokeResult:
         """Writes the END and REPORT lines, and adds the memory use and the log to the result."""
         assert self._process is not None
-        result = replace(result, max_memory_mb=_peak_memory_mb(self._process.pid))
+        result = replace(result, max_memory_mb=_read_peak_memory_mb(self._process.pid))
         parts = [
             f"REPORT RequestId: {result.request_id}",
             f"Duration: {result.duration_ms:.2f} ms",
@@ -408,14 +412,15 @@ def kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def _peak_memory_mb(pid: int) -> int | None:
-    """Returns ``None`` if the process has exited or the system has no ``/proc``."""
+def _read_peak_memory_mb(pid: int) -> int | None:
+    """Returns a process's peak resident memory in MB, or ``None`` if the process has exited or the
+    system has no ``/proc``."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
     except OSError:
         return None
-    found = re.search(r"VmHWM:\s+(\d+) kB", status)
-    return -(-int(found[1]) // 1024) if found else None
+    match = re.search(r"VmHWM:\s+(\d+) kB", status)
+    return -(-int(match[1]) // 1024) if match else None
 
 
 def _settle(future: asyncio.Future[InvokeResult | None], result: InvokeResult | None) -> None:
@@ -423,10 +428,10 @@ def _settle(future: asyncio.Future[InvokeResult | None], result: InvokeResult | 
         future.set_result(result)
 
 
-def _exit_reason(returncode: int) -> str:
+def _describe_exit(returncode: int) -> str:
     """Returns the text that follows "Error: " in Lambda's message."""
     if returncode < 0:
-        # macOS appends the number, as in "Killed: 9".
+        # Remove the signal number that macOS appends, as in "Killed: 9".
         name = (signal.strsignal(-returncode) or str(-returncode)).partition(":")[0]
         return f"Runtime exited with error: signal: {name.lower()}"
     if returncode == 0:
@@ -434,9 +439,9 @@ def _exit_reason(returncode: int) -> str:
     return f"Runtime exited with error: exit status {returncode}"
 
 
-def _text(line: bytes) -> str:
-    # The runtime joins the lines of a traceback with carriage returns, so that the traceback is
-    # logged as a single event.
+def _decode_line(line: bytes) -> str:
+    # Restore the newlines of a traceback. The runtime replaces them with carriage returns, so that
+    # the traceback is logged as a single event.
     return line.decode(errors="replace").replace("\r", "\n")
 
 
@@ -474,12 +479,12 @@ class LogPipe:
                 lines.append(self._rest[:MAX_LINE_BYTES])
                 self._rest = self._rest[MAX_LINE_BYTES:]
             for line in lines:
-                self._on_line(_text(line))
+                self._on_line(_decode_line(line))
 
     def close(self) -> None:
         self.drain()
         if self._rest:
-            self._on_line(_text(self._rest))
+            self._on_line(_decode_line(self._rest))
         self._loop.remove_reader(self._read_fd)
         os.close(self._read_fd)
 
@@ -487,28 +492,30 @@ class LogPipe:
 def check_botocore(config: FunctionConfig) -> None:
     """Raises ``LabError`` if the function would import a botocore that ignores the endpoint
     variables. According to its changelog, botocore reads them since 1.31.0."""
-    folders = (config.code_folder / entry for entry in (".", *_python_path(config), *sys.path))
+    folders = (
+        config.code_folder / entry for entry in (".", *_build_python_path(config), *sys.path)
+    )
     file = next((path for folder in folders for path in folder.glob("botocore/__init__.py")), None)
-    found = file and re.search(r"__version__ = .(1\.(\d+)\.\d+)", file.read_text("utf-8"))
-    if found and int(found[2]) < 31:
+    match = file and re.search(r"__version__ = .(1\.(\d+)\.\d+)", file.read_text("utf-8"))
+    if match and int(match[2]) < 31:
         raise LabError(
-            f"{config.name} cannot run locally, because its botocore {found[1]} ignores "
+            f"{config.name} cannot run locally, because its botocore {match[1]} ignores "
             "AWS_ENDPOINT_URL and would send requests to AWS. Upgrade to boto3 1.28.0 and "
             f"botocore 1.31.0 or later. The old copy is {file}."
         )
 
 
-def _python_path(config: FunctionConfig) -> list[str]:
+def _build_python_path(config: FunctionConfig) -> list[str]:
     layers = [layer / "python" for layer in reversed(config.layer_folders)]
     path = [str(layer.resolve()) for layer in layers if layer.is_dir()]
-    own = config.environment.get("PYTHONPATH")
-    return [*path, *own.split(os.pathsep)] if own else path
+    custom_path = config.environment.get("PYTHONPATH")
+    return [*path, *custom_path.split(os.pathsep)] if custom_path else path
 
 
 def sandbox_environment(
     config: FunctionConfig, runtime_api: str, log_stream: str, endpoints: Mapping[str, str]
 ) -> dict[str, str]:
-    """Returns a sandbox's environment: the local one, and the variables that Lambda reserves."""
+    """Returns the variables of ``local_environment``, plus those that Lambda reserves."""
     return local_environment(config, endpoints) | {
         "_HANDLER": config.handler,
         "AWS_EXECUTION_ENV": f"AWS_Lambda_{config.runtime}",
@@ -548,7 +555,7 @@ def local_environment(config: FunctionConfig, endpoints: Mapping[str, str]) -> d
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
         "AWS_EC2_METADATA_DISABLED": "true",
         **endpoints,
-        "PYTHONPATH": os.pathsep.join(_python_path(config)),
+        "PYTHONPATH": os.pathsep.join(_build_python_path(config)),
         # A __pycache__ folder would change the asset's hash, and therefore the deployment.
         "PYTHONDONTWRITEBYTECODE": "1",
     }

@@ -37,7 +37,7 @@ class ScheduleSpec:
         return self.event_at(0)
 
     def event_at(self, now_ms: float) -> Mapping[str, Any]:
-        """The event of one run. Each call draws a new event ID."""
+        """Returns the event for an invocation at ``now_ms``. Each call generates a new event ID."""
         event: dict[str, Any] = {
             "version": "0",
             "id": str(uuid.uuid4()),
@@ -71,7 +71,8 @@ def schedules_of(rule: Properties) -> Iterator[ScheduleSpec]:
 
 
 def _transform(event: Mapping[str, Any], transformer: Properties) -> str:
-    """A variable becomes text inside a JSON string, and a JSON value anywhere else."""
+    """Fills in an input transformer's template from the event. A variable is inserted as text
+    inside a JSON string, and as a JSON value anywhere else."""
     values = {
         name: event.get(path.removeprefix("$."), "")
         for name, path in transformer.get("InputPathsMap", {}).items()
@@ -80,6 +81,6 @@ def _transform(event: Mapping[str, Any], transformer: Properties) -> str:
     def substitute(match: re.Match[str]) -> str:
         if match[1] is not None:
             return json.dumps(values.get(match[1]))
-        return _VARIABLE.sub(lambda inner: str(values.get(inner[1], inner[0])), match[0])
+        return _VARIABLE.sub(lambda variable: str(values.get(variable[1], variable[0])), match[0])
 
     return _STRING_OR_VARIABLE.sub(substitute, transformer["InputTemplate"])

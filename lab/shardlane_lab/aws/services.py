@@ -64,20 +64,20 @@ class LocalAws:
             str(port),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=_environment(),
+            env=_build_environment(),
             start_new_session=True,  # Only the lab receives Ctrl+C, and it then stops this process.
         )
         try:
-            said = await self._first_line()
+            status = await self._read_status()
         except BaseException:
             await self.stop()
             raise
-        if "port" not in said:
+        if "port" not in status:
             await self.stop()
-            raise ProcessError(f"the local AWS services did not start: {said.get('error')}")
-        self.endpoint = f"http://127.0.0.1:{said['port']}"
+            raise ProcessError(f"the local AWS services did not start: {status.get('error')}")
+        self.endpoint = f"http://127.0.0.1:{status['port']}"
 
-    async def _first_line(self) -> dict[str, Any]:
+    async def _read_status(self) -> dict[str, Any]:
         assert self._process is not None
         assert self._process.stdout is not None
         try:
@@ -85,8 +85,8 @@ class LocalAws:
                 line = await self._process.stdout.readline()
         except TimeoutError:
             return {"error": f"no response within {STARTED_WITHIN_S:.0f} s"}
-        said: dict[str, Any] = json.loads(line) if line else {"error": "the process ended"}
-        return said
+        status: dict[str, Any] = json.loads(line) if line else {"error": "the process ended"}
+        return status
 
     async def stop(self) -> None:
         """Stops the process, which discards all of its data. Calling it again has no effect."""
@@ -114,7 +114,7 @@ class LocalAws:
 def local_client(service: str, endpoint: str, region: str = LOCAL_REGION) -> Any:
     """Creates a client that ignores the user's profile, credentials, proxy and endpoints."""
     with _MAKING:
-        return _session().create_client(
+        return _get_session().create_client(
             service,
             region_name=region,
             endpoint_url=endpoint,
@@ -125,27 +125,27 @@ def local_client(service: str, endpoint: str, region: str = LOCAL_REGION) -> Any
 
 
 _MAKING = threading.Lock()
-"""A botocore session cannot create clients concurrently."""
+"""Serializes the creation of clients, which a botocore session cannot do concurrently."""
 
 
 @cache
-def _session() -> botocore.session.Session:
+def _get_session() -> botocore.session.Session:
     """Returns the shared session. Each new session takes 0.3 s of CPU time to load botocore's
     data."""
-    nowhere = (None, None, os.devnull, None)
+    no_file = (None, None, os.devnull, None)
     return botocore.session.Session(
         {
             "profile": (None, None, None, None),
-            "config_file": nowhere,
-            "credentials_file": nowhere,
+            "config_file": no_file,
+            "credentials_file": no_file,
         }
     )
 
 
-def _environment() -> dict[str, str]:
+def _build_environment() -> dict[str, str]:
     """Returns moto's environment, without the user's AWS credentials and settings."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-    return kept | {
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    return variables | {
         "AWS_ACCESS_KEY_ID": "local",
         "AWS_SECRET_ACCESS_KEY": "local",
         "AWS_CONFIG_FILE": os.devnull,
@@ -176,59 +176,63 @@ def create_resources(resources: Iterable[ResourceSpec], client: Client) -> list[
     ``client`` returns the client for a service.
     """
     created = []
-    for each in resources:
+    for resource in resources:
         try:
-            _CREATE[each.type](each.name, each.properties, client)
+            _CREATE[resource.type](resource.name, resource.properties, client)
         except (ClientError, ParamValidationError, TemplateError) as error:
             reason = " ".join(str(error).split())
-            log.warning("%s", printable(f"warning: skipped the {each.type} {each.name}: {reason}"))
+            log.warning(
+                "%s", printable(f"warning: skipped the {resource.type} {resource.name}: {reason}")
+            )
         else:
-            created.append(each)
+            created.append(resource)
     return created
 
 
-def _queue(name: str, properties: Properties, client: Client) -> None:
+def _create_queue(name: str, properties: Properties, client: Client) -> None:
     attributes = {
-        each: str(properties[each]).lower() if properties[each] is True else str(properties[each])
-        for each in _QUEUE_ATTRIBUTES
-        if properties.get(each) not in (None, False)
+        key: str(properties[key]).lower() if properties[key] is True else str(properties[key])
+        for key in _QUEUE_ATTRIBUTES
+        if properties.get(key) not in (None, False)
     }
     client("sqs").create_queue(QueueName=name, Attributes=attributes)
 
 
-def _topic(name: str, properties: Properties, client: Client) -> None:
+def _create_topic(name: str, properties: Properties, client: Client) -> None:
     attributes = {
-        each: "true" for each in ("FifoTopic", "ContentBasedDeduplication") if properties.get(each)
+        key: "true" for key in ("FifoTopic", "ContentBasedDeduplication") if properties.get(key)
     }
     client("sns").create_topic(Name=name, Attributes=attributes)
 
 
-def _bucket(name: str, properties: Properties, client: Client) -> None:
+def _create_bucket(name: str, properties: Properties, client: Client) -> None:
     s3 = client("s3")
     region = s3.meta.region_name
-    elsewhere = region != "us-east-1"
-    place = {"CreateBucketConfiguration": {"LocationConstraint": region}} if elsewhere else {}
-    s3.create_bucket(Bucket=name, **place)
+    needs_location = region != "us-east-1"
+    location = (
+        {"CreateBucketConfiguration": {"LocationConstraint": region}} if needs_location else {}
+    )
+    s3.create_bucket(Bucket=name, **location)
 
 
-def _table(name: str, properties: Properties, client: Client) -> None:
+def _create_table(name: str, properties: Properties, client: Client) -> None:
     """Creates a table in on-demand mode whatever the template says, because capacity is not
     modeled."""
     dynamodb = client("dynamodb")
-    parts = {each: properties[each] for each in _TABLE_PARTS if each in properties}
+    schema = {key: properties[key] for key in _TABLE_PARTS if key in properties}
     indexes = [
-        {part: index[part] for part in ("IndexName", "KeySchema", "Projection")}
+        {key: index[key] for key in ("IndexName", "KeySchema", "Projection")}
         for index in properties.get("GlobalSecondaryIndexes", [])
     ]
     if indexes:
-        parts["GlobalSecondaryIndexes"] = indexes
-    dynamodb.create_table(TableName=name, BillingMode="PAY_PER_REQUEST", **parts)
-    lifetime = properties.get("TimeToLiveSpecification")
-    if lifetime:
-        dynamodb.update_time_to_live(TableName=name, TimeToLiveSpecification=lifetime)
+        schema["GlobalSecondaryIndexes"] = indexes
+    dynamodb.create_table(TableName=name, BillingMode="PAY_PER_REQUEST", **schema)
+    ttl = properties.get("TimeToLiveSpecification")
+    if ttl:
+        dynamodb.update_time_to_live(TableName=name, TimeToLiveSpecification=ttl)
 
 
-def _log_group(name: str, properties: Properties, client: Client) -> None:
+def _create_log_group(name: str, properties: Properties, client: Client) -> None:
     logs = client("logs")
     logs.create_log_group(logGroupName=name)
     days = properties.get("RetentionInDays")
@@ -236,18 +240,19 @@ def _log_group(name: str, properties: Properties, client: Client) -> None:
         logs.put_retention_policy(logGroupName=name, retentionInDays=days)
 
 
-def _secret(name: str, properties: Properties, client: Client) -> None:
-    """Creates a secret with the ARN that the functions receive, which a tag tells moto to use."""
+def _create_secret(name: str, properties: Properties, client: Client) -> None:
+    """Creates a secret. A temporary tag tells moto which ARN suffix to use, so that the ARN matches
+    the one that the functions receive."""
     secrets, value = client("secretsmanager"), properties.get("SecretString")
     if "GenerateSecretString" in properties:
-        value = _generated_secret(properties["GenerateSecretString"])
+        value = _generate_secret(properties["GenerateSecretString"])
     content = {} if value is None else {"SecretString": format_parameter(value)}
     tag = {"Key": "_custom_id_", "Value": SECRET_SUFFIX}
     secrets.create_secret(Name=name, Tags=[tag], **content)
     secrets.untag_resource(SecretId=name, TagKeys=[tag["Key"]])
 
 
-def _generated_secret(rule: Properties) -> str:
+def _generate_secret(rule: Properties) -> str:
     if "GenerateStringKey" not in rule:
         return _GENERATED_VALUE
     try:
@@ -257,26 +262,26 @@ def _generated_secret(rule: Properties) -> str:
         raise TemplateError("SecretStringTemplate must be the text of a JSON object") from None
 
 
-def _parameter(name: str, properties: Properties, client: Client) -> None:
+def _create_parameter(name: str, properties: Properties, client: Client) -> None:
     value = format_parameter(properties.get("Value", ""))
     client("ssm").put_parameter(Name=name, Type=properties.get("Type"), Value=value)
 
 
 _CREATE: Mapping[str, Callable[[str, Properties, Client], None]] = {
-    "AWS::SQS::Queue": _queue,
-    "AWS::SNS::Topic": _topic,
-    "AWS::S3::Bucket": _bucket,
-    "AWS::DynamoDB::Table": _table,
-    "AWS::DynamoDB::GlobalTable": _table,
-    "AWS::Logs::LogGroup": _log_group,
-    SECRET: _secret,
-    SSM_PARAMETER: _parameter,
+    "AWS::SQS::Queue": _create_queue,
+    "AWS::SNS::Topic": _create_topic,
+    "AWS::S3::Bucket": _create_bucket,
+    "AWS::DynamoDB::Table": _create_table,
+    "AWS::DynamoDB::GlobalTable": _create_table,
+    "AWS::Logs::LogGroup": _create_log_group,
+    SECRET: _create_secret,
+    SSM_PARAMETER: _create_parameter,
 }
 
 
 def destination(arn: str, mapping_uuid: str, client: Client) -> Destination:
     """Returns an on-failure destination that sends its messages from a thread."""
-    send = _sender(arn, mapping_uuid, client)
+    send = _build_sender(arn, mapping_uuid, client)
 
     async def deliver(message: dict[str, Any]) -> None:
         await finish_in_thread(send, message)
@@ -284,9 +289,9 @@ def destination(arn: str, mapping_uuid: str, client: Client) -> Destination:
     return deliver
 
 
-def _sender(arn: str, mapping_uuid: str, client: Client) -> Callable[[dict[str, Any]], Any]:
-    kind, *_, name = arn.split(":")[2:]
-    match kind:
+def _build_sender(arn: str, mapping_uuid: str, client: Client) -> Callable[[dict[str, Any]], Any]:
+    service, *_, name = arn.split(":")[2:]
+    match service:
         case "sqs":
             sqs = client("sqs")
             url = sqs.get_queue_url(QueueName=name)["QueueUrl"]

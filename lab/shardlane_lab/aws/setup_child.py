@@ -13,4 +13,4 @@ from shardlane_lab.aws.runtime_child import end_group_with_lab
 if __name__ == "__main__":
     end_group_with_lab()
     status = subprocess.call([sys.executable, "-u", sys.argv[1]])
-    sys.exit(status if status >= 0 else 128 - status)  # A shell reports a signal in this way too.
+    sys.exit(status if status >= 0 else 128 - status)  # Signal N becomes 128 + N, as in a shell.

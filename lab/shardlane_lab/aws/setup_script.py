@@ -24,7 +24,7 @@ class SetupScript:
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     async def run(self, functions: Iterable[FunctionConfig], endpoints: Mapping[str, str]) -> None:
-        """Runs the script in the current folder, and then ends the processes that it has left.
+        """Runs the script in the current folder, and then kills any processes that it left running.
 
         Raises ``LabError`` if the script fails.
         """
@@ -32,14 +32,15 @@ class SetupScript:
             name=f"the setup script {self.file}",
             handler="",
             code_folder=self.file.resolve().parent,
-            environment={**_unambiguous_variables(functions), **self.variables},
+            environment={**_collect_unambiguous_variables(functions), **self.variables},
         )
         check_botocore(config)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", f"{__package__}.setup_child", self.file.absolute()),
             env=local_environment(config, endpoints),
-            stdin=asyncio.subprocess.PIPE,  # This pipe closes however the lab ends.
-            stdout=_STDERR,  # The command's standard output can be JSON.
+            # The child exits when this pipe closes, which happens even if the lab is killed.
+            stdin=asyncio.subprocess.PIPE,
+            stdout=_STDERR,  # Keep standard output free for the command's JSON.
             start_new_session=True,
         )
         try:
@@ -51,7 +52,7 @@ class SetupScript:
             raise LabError(f"{config.name} failed with exit status {status}")
 
 
-def _unambiguous_variables(functions: Iterable[FunctionConfig]) -> dict[str, str]:
+def _collect_unambiguous_variables(functions: Iterable[FunctionConfig]) -> dict[str, str]:
     """Returns the functions' variables, which tell a script the generated names of resources. A
     variable with several values is omitted, so that the script cannot change the wrong resource."""
     values = defaultdict(set)
@@ -59,4 +60,4 @@ def _unambiguous_variables(functions: Iterable[FunctionConfig]) -> dict[str, str
         for name, value in function.environment.items():
             if not can_redirect_requests(name):
                 values[name].add(value)
-    return {name: found.pop() for name, found in values.items() if len(found) == 1}
+    return {name: candidates.pop() for name, candidates in values.items() if len(candidates) == 1}

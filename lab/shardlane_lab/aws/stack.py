@@ -119,7 +119,7 @@ class LocalStack:
             "AWS_SECRET_ACCESS_KEY": "local",
             "AWS_REGION": LOCAL_REGION,
             "AWS_DEFAULT_REGION": LOCAL_REGION,
-            **self._endpoints(),
+            **self._get_endpoints(),
         }
 
     def aws_client(self, service: str) -> Any:
@@ -141,24 +141,26 @@ class LocalStack:
         await self._start_kinesis()
         self._stack.push_async_callback(self._lambda.stop)
         await self._lambda.start()
-        configs = [self._with_arns(config) for config in self._template.functions]
+        configs = [self._resolve_consumer_arns(config) for config in self._template.functions]
         if self._options.setup is not None:
-            await self._options.setup.run(configs, self._endpoints())
+            await self._options.setup.run(configs, self._get_endpoints())
         for config in configs:
             self._add_function(config)
-        await asyncio.gather(*(each.start() for each in self.functions.values()))
+        await asyncio.gather(*(function.start() for function in self.functions.values()))
         for spec in self._template.mappings:
             await self.run_mapping(spec)
         for schedule in self._template.schedules:
-            self._run(self._play(schedule))
-        await self._until_reading()
+            self._run(self._run_schedule(schedule))
+        await self._wait_until_reading()
 
     async def _start_aws(self) -> None:
         self._stack.push_async_callback(self._aws.stop)
         await self._aws.start(self._options.aws_port)
-        created = await finish_in_thread(create_resources, self._template.others, self._aws.client)
+        resources = await finish_in_thread(
+            create_resources, self._template.others, self._aws.client
+        )
         self._run(self._feed.run())
-        queues = [each.name for each in created if each.type == "AWS::SQS::Queue"]
+        queues = [resource.name for resource in resources if resource.type == "AWS::SQS::Queue"]
         if queues:
             self._run(QueueMetrics(self._aws.client).run(queues, self._observe))
 
@@ -184,7 +186,7 @@ class LocalStack:
             config,
             on_log=self._log,
             observer=self._observe,
-            endpoints=self._endpoints(),
+            endpoints=self._get_endpoints(),
             watch=self._options.watch,
         )
         self._places[config.name] = (config.log_group_name, function.log_stream)
@@ -202,25 +204,25 @@ class LocalStack:
             stream_arn=self.arns[spec.stream],
             consumer_arn=self.arns[spec.consumer] if spec.consumer else None,
         )
-        mapped = self._lambda.mappings[spec.uuid] = Mapped(spec, identity)
+        api_entry = self._lambda.mappings[spec.uuid] = Mapped(spec, identity)
         if not spec.enabled:
             return
 
         async def invoke(event: dict[str, Any]) -> InvokeResult:
-            mapped.result = "PROBLEM: Function call failed"
+            api_entry.result = "PROBLEM: Function call failed"
             result = await function.invoke(event)
             if not result.failed:
-                mapped.result = "OK"
+                api_entry.result = "OK"
             return result
 
         mapping = EventSourceMapping(
             config=spec.config,
             identity=identity,
-            kinesis=InProcessKinesis(self.model, system_wall_ms, self._caller(spec)),
+            kinesis=InProcessKinesis(self.model, system_wall_ms, self._choose_caller(spec)),
             invoke=invoke,
             wall_ms=system_wall_ms,
             observer=self._observe,
-            destination=await self._destination(spec),
+            destination=await self._build_destination(spec),
             checkpoints=self._checkpoints[spec.uuid],
             rng=random.Random(self._options.seed + len(self._mappings)),
             timing=self._options.timing,
@@ -233,23 +235,26 @@ class LocalStack:
             mapping.stop()
             await asyncio.wait((task,))
 
-    def _caller(self, spec: MappingSpec) -> Caller:
-        """A stream's only standard mapping is never throttled, as in the published measurement.
-        There is no such evidence for several mappings, so they are throttled like other clients."""
-        standard = [
-            each
-            for each in self._template.mappings
-            if each.enabled and each.consumer is None and each.stream == spec.stream
-        ]
-        shares = spec.consumer is None and len(standard) > 1
-        return Caller.API if shares else Caller.EVENT_SOURCE_MAPPING
+    def _choose_caller(self, spec: MappingSpec) -> Caller:
+        """Returns the caller type, which decides whether Kinesis throttles the mapping's reads.
 
-    async def _destination(self, spec: MappingSpec) -> Destination | None:
+        A stream's only standard mapping is never throttled, as in the published measurement. There
+        is no such evidence for several mappings, so they are throttled like other clients.
+        """
+        standard_mappings = [
+            mapping
+            for mapping in self._template.mappings
+            if mapping.enabled and mapping.consumer is None and mapping.stream == spec.stream
+        ]
+        shares_stream = spec.consumer is None and len(standard_mappings) > 1
+        return Caller.API if shares_stream else Caller.EVENT_SOURCE_MAPPING
+
+    async def _build_destination(self, spec: MappingSpec) -> Destination | None:
         if spec.on_failure is None:
             return None
         return await finish_in_thread(destination, spec.on_failure, spec.uuid, self._aws.client)
 
-    async def _play(self, schedule: ScheduleSpec) -> None:
+    async def _run_schedule(self, schedule: ScheduleSpec) -> None:
         """Invokes a function on its schedule. A failure is logged and does not stop the
         schedule."""
         while True:
@@ -257,41 +262,41 @@ class LocalStack:
             with contextlib.suppress(InvocationRefused):
                 await self.functions[schedule.function].invoke(schedule.event_at(system_wall_ms()))
 
-    async def _until_reading(self) -> None:
-        ready = [mapping.ready.wait() for mapping, _ in self._mappings.values()]
-        reading: asyncio.Future[Any] = asyncio.gather(*ready)
-        parts = (reading, *self._tasks)
-        done, _ = await asyncio.wait(parts, timeout=60.0, return_when=asyncio.FIRST_COMPLETED)
-        reading.cancel()
-        for part in done:
-            await part  # A task ends only if it fails, and this raises its error.
+    async def _wait_until_reading(self) -> None:
+        waiters = [mapping.ready.wait() for mapping, _ in self._mappings.values()]
+        all_ready: asyncio.Future[Any] = asyncio.gather(*waiters)
+        futures = (all_ready, *self._tasks)
+        done, _ = await asyncio.wait(futures, timeout=60.0, return_when=asyncio.FIRST_COMPLETED)
+        all_ready.cancel()
+        for future in done:
+            await future  # A task ends only if it fails, and this raises its error.
         if not done:
             raise LabError("the event source mappings did not start reading within a minute")
 
     # --- what the parts share -----------------------------------------------------------------
 
-    def _run(self, part: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(part)
+    def _run(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
         self._tasks.append(task)
         self._stack.push_async_callback(end_task, task)
         return task
 
-    def _endpoints(self) -> dict[str, str]:
+    def _get_endpoints(self) -> dict[str, str]:
         return {
             **self._aws.variables(),
             "AWS_ENDPOINT_URL_KINESIS": self.kinesis_endpoint,
             **self._lambda.variables(),
         }
 
-    def _with_arns(self, config: FunctionConfig) -> FunctionConfig:
+    def _resolve_consumer_arns(self, config: FunctionConfig) -> FunctionConfig:
         """Replaces placeholder ARNs of stream consumers in the function's environment. A real ARN
         contains the registration time, which a template cannot know."""
         environment = dict(config.environment)
         for consumer in self._template.consumers:
             stream_arn = self.arns[consumer.stream]
-            unknown = f"{stream_arn}/consumer/{consumer.name}:0"
+            placeholder = f"{stream_arn}/consumer/{consumer.name}:0"
             for name, value in environment.items():
-                environment[name] = value.replace(unknown, self.arns[consumer.name])
+                environment[name] = value.replace(placeholder, self.arns[consumer.name])
         return replace(config, environment=environment)
 
     def _log(self, function_name: str, line: str) -> None:

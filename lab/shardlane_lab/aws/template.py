@@ -86,13 +86,13 @@ class Skipped:
     """A resource that cannot run locally."""
 
     where: str
-    """Its stack and logical ID."""
+    """The resource's stack name and logical ID."""
     type: str
     reason: str
     name: str | None = None
-    """Its local name, if that can be resolved."""
+    """The resource's local name, if that can be resolved."""
     error: LabError | None = None
-    """What ``read_assembly`` raises for it, if anything."""
+    """The error that ``read_assembly`` raises for this resource, if any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,20 +111,21 @@ class Template:
     """The app's resource types that have no local counterpart, other than permissions."""
 
     def function(self, name: str) -> FunctionConfig:
-        """Raises ``TemplateError`` if it was skipped, and ``UnknownFunction`` if there is none."""
-        for each in self.functions:
-            if each.name == name:
-                return each
+        """Returns the function with this name. Raises ``TemplateError`` if it was skipped, and
+        ``UnknownFunction`` if there is none."""
+        for function in self.functions:
+            if function.name == name:
+                return function
         for skipped in self.skipped:
             if (skipped.type, skipped.name) == (FUNCTION, name):
                 raise TemplateError(f"{skipped.where} cannot run locally: {skipped.reason}")
-        raise UnknownFunction(name, (each.name for each in self.functions))
+        raise UnknownFunction(name, (function.name for function in self.functions))
 
     def mappings_of(self, function_name: str) -> tuple[MappingSpec, ...]:
-        return tuple(each for each in self.mappings if each.function == function_name)
+        return tuple(mapping for mapping in self.mappings if mapping.function == function_name)
 
     def stream(self, name: str) -> StreamSpec:
-        return next(each for each in self.streams if each.name == name)
+        return next(stream for stream in self.streams if stream.name == name)
 
 
 BEHIND_MOTO = (
@@ -141,8 +142,8 @@ _VALUE_PROPERTIES = {
     SECRET: ("GenerateSecretString", "Name", "SecretString"),
     SSM_PARAMETER: ("Name", "Type", "Value"),
 }
-"""What is read of a secret or parameter. Its value can refer to any resource, so a failure to
-resolve it is not an error of the app."""
+"""The properties that are read from a secret or parameter. Its value can refer to any resource, so
+one that cannot be resolved is skipped without an error."""
 _STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
 _LAYER, _RULE = "AWS::Lambda::LayerVersion", "AWS::Events::Rule"
 _LOCAL_TYPES = (*BEHIND_MOTO, _STREAM, _CONSUMER, FUNCTION, MAPPING, _LAYER, _RULE, NESTED_STACK)
@@ -160,7 +161,8 @@ _FUNCTION_PROPERTIES = (
     *("Code", "Handler", "LoggingConfig", "MemorySize"),
     *("ReservedConcurrentExecutions", "Runtime", "Timeout"),
 )
-"""Other properties, such as ``VpcConfig``, often refer to resources outside the app."""
+"""The function properties that are resolved together. Unused ones, such as ``VpcConfig``, are left
+out because they often refer to resources outside the app."""
 _ONLY_PYTHON = (
     "only Python functions with a folder asset, or with inline code and a mapping, are supported"
 )
@@ -176,9 +178,9 @@ def read_assembly(
     listed in the result's ``skipped`` instead.
     """
     template = read_supported(folder, region=region, account=account)
-    for each in template.skipped:
-        if each.error is not None:
-            raise each.error
+    for resource in template.skipped:
+        if resource.error is not None:
+            raise resource.error
     return template
 
 
@@ -194,28 +196,34 @@ def read_supported(
     ``variables`` are set in every function. The values that they replace are not resolved.
     """
     app = _App(folder, region, account)
-    streams = app.read(_stream, _STREAM)
-    consumers = app.read(_consumer, _CONSUMER)
+    streams = app.read(_read_stream, _STREAM)
+    consumers = app.read(_read_consumer, _CONSUMER)
     # The CDK adds inline functions of its own, so an inline function runs only if it has a mapping.
-    mapped = {each.function for each in app.read(_mapping, MAPPING, is_quiet=True)}
-    functions = app.read(partial(_function, mapped=mapped, overrides=variables or {}), FUNCTION)
-    names = {each.name for each in functions}
-    mappings = app.read(partial(_runnable_mapping, functions=names), MAPPING)
-    rules = app.read(_schedules, _RULE)
-    others = app.read(_resource, *BEHIND_MOTO)
+    mapped_names = {mapping.function for mapping in app.read(_read_mapping, MAPPING, is_quiet=True)}
+    functions = app.read(
+        partial(_read_function, mapped_names=mapped_names, overrides=variables or {}), FUNCTION
+    )
+    names = {function.name for function in functions}
+    mappings = app.read(partial(_read_runnable_mapping, functions=names), MAPPING)
+    rules = app.read(_read_schedules, _RULE)
+    moto_resources = app.read(_read_resource, *BEHIND_MOTO)
 
     # Resources that the app refers to only by ARN are created locally too.
-    consumers += _external_consumers(mappings, consumers)
-    others += _external_destinations(mappings, others)
-    used = {each.stream for each in mappings} | {each.stream for each in consumers}
-    streams += [StreamSpec(name=name) for name in sorted(used - {each.name for each in streams})]
+    consumers += _find_external_consumers(mappings, consumers)
+    moto_resources += _find_external_destinations(mappings, moto_resources)
+    stream_names = {spec.stream for spec in mappings} | {spec.stream for spec in consumers}
+    streams += [
+        StreamSpec(name=name) for name in sorted(stream_names - {stream.name for stream in streams})
+    ]
     return Template(
         streams=tuple(streams),
         consumers=tuple(consumers),
         functions=tuple(functions),
         mappings=tuple(mappings),
-        schedules=tuple(each for rule in rules for each in rule if each.function in names),
-        others=tuple(others),
+        schedules=tuple(
+            schedule for rule in rules for schedule in rule if schedule.function in names
+        ),
+        others=tuple(moto_resources),
         skipped=tuple(app.skipped),
         unsupported_types=tuple(sorted(set(app.unsupported_types()))),
     )
@@ -237,15 +245,15 @@ class _App:
         self, build: Callable[[_App, Stack, str], T], *types: str, is_quiet: bool = False
     ) -> list[T]:
         """Builds each resource of these types. Failures go to ``skipped`` unless ``is_quiet``."""
-        built = []
-        for stack, logical_id, kind in self._resources():
+        specs = []
+        for stack, logical_id, kind in self._iter_resources():
             try:
                 if kind in types and self.resolver.exists(stack, logical_id):
-                    built.append(build(self, stack, logical_id))
+                    specs.append(build(self, stack, logical_id))
             except (TemplateError, MappingError) as error:
                 if not is_quiet:
                     self._skip(stack, logical_id, error)
-        return built
+        return specs
 
     def properties(
         self, stack: Stack, logical_id: str, only: Sequence[str] | None = None
@@ -253,12 +261,12 @@ class _App:
         return typed(self.resolver.properties(stack, logical_id, only))
 
     def unsupported_types(self) -> Iterator[str]:
-        for *_, kind in self._resources():
+        for *_, kind in self._iter_resources():
             is_passive = kind.startswith(_PASSIVE_PREFIXES) or kind.endswith(_PASSIVE_SUFFIXES)
             if kind not in _LOCAL_TYPES and not is_passive:
                 yield kind
 
-    def _resources(self) -> Iterator[tuple[Stack, str, str]]:
+    def _iter_resources(self) -> Iterator[tuple[Stack, str, str]]:
         for stack in self.stacks:
             for logical_id, resource in stack.resources.items():
                 yield stack, logical_id, str(resource["Type"])
@@ -268,26 +276,26 @@ class _App:
         self.skipped.append(Skipped(where=where, type=NESTED_STACK, reason=reason))
 
     def _skip(self, stack: Stack, logical_id: str, error: LabError) -> None:
-        where, name = f"{stack.name}/{logical_id}", None
-        reason = str(error).removeprefix(f"{where}: ")
+        location, name = f"{stack.name}/{logical_id}", None
+        reason = str(error).removeprefix(f"{location}: ")
         with suppress(TemplateError):
             name = self.resolver.name(stack, logical_id)
         kind = stack.resources[logical_id]["Type"]
         is_optional = isinstance(error, _NotSupported) or kind in _VALUE_PROPERTIES
         is_error = stack.parent is None and not is_optional
         skipped = Skipped(
-            where=where,
+            where=location,
             type=kind,
             reason=reason,
             name=name,
-            error=type(error)(f"{where}: {reason}") if is_error else None,
+            error=type(error)(f"{location}: {reason}") if is_error else None,
         )
         self.skipped.append(skipped)
 
 
-def _stream(app: _App, stack: Stack, logical_id: str) -> StreamSpec:
-    used = ("RetentionPeriodHours", "ShardCount", "StreamModeDetails")
-    properties = app.properties(stack, logical_id, used)
+def _read_stream(app: _App, stack: Stack, logical_id: str) -> StreamSpec:
+    names = ("RetentionPeriodHours", "ShardCount", "StreamModeDetails")
+    properties = app.properties(stack, logical_id, names)
     on_demand = properties.get("StreamModeDetails", {}).get("StreamMode") == "ON_DEMAND"
     return StreamSpec(
         name=app.resolver.name(stack, logical_id),
@@ -296,12 +304,12 @@ def _stream(app: _App, stack: Stack, logical_id: str) -> StreamSpec:
     )
 
 
-def _consumer(app: _App, stack: Stack, logical_id: str) -> ConsumerSpec:
+def _read_consumer(app: _App, stack: Stack, logical_id: str) -> ConsumerSpec:
     stream, _ = source_of(app.properties(stack, logical_id)["StreamARN"])
     return ConsumerSpec(name=app.resolver.name(stack, logical_id), stream=stream)
 
 
-def _resource(app: _App, stack: Stack, logical_id: str) -> ResourceSpec:
+def _read_resource(app: _App, stack: Stack, logical_id: str) -> ResourceSpec:
     kind = stack.resources[logical_id]["Type"]
     return ResourceSpec(
         type=kind,
@@ -310,7 +318,7 @@ def _resource(app: _App, stack: Stack, logical_id: str) -> ResourceSpec:
     )
 
 
-def _schedules(app: _App, stack: Stack, logical_id: str) -> list[ScheduleSpec]:
+def _read_schedules(app: _App, stack: Stack, logical_id: str) -> list[ScheduleSpec]:
     try:
         rule = app.properties(stack, logical_id, ("ScheduleExpression", "State"))
     except TemplateError as error:
@@ -322,30 +330,30 @@ def _schedules(app: _App, stack: Stack, logical_id: str) -> list[ScheduleSpec]:
     return list(schedules_of(app.properties(stack, logical_id)))
 
 
-def _function(
-    app: _App, stack: Stack, logical_id: str, mapped: set[str], overrides: Mapping[str, str]
+def _read_function(
+    app: _App, stack: Stack, logical_id: str, mapped_names: set[str], overrides: Mapping[str, str]
 ) -> FunctionConfig:
-    resolver, given = app.resolver, stack.resources[logical_id].get("Properties", {})
-    runtime, code = given.get("Runtime"), given.get("Code", {})
+    resolver, raw_properties = app.resolver, stack.resources[logical_id].get("Properties", {})
+    runtime, code = raw_properties.get("Runtime"), raw_properties.get("Code", {})
     if not isinstance(runtime, str) or not runtime.startswith("python"):
         raise _NotSupported(_ONLY_PYTHON)
     if str(code.get("S3Key")) not in stack.assets and not (
-        "ZipFile" in code and resolver.name(stack, logical_id) in mapped
+        "ZipFile" in code and resolver.name(stack, logical_id) in mapped_names
     ):
         raise _NotSupported(_ONLY_PYTHON)
     properties = app.properties(stack, logical_id, _FUNCTION_PROPERTIES)
-    variables = _variables(resolver, stack, given.get("Environment"), overrides)
-    layers = list(_layers(app, stack, given.get("Layers", [])))
+    variables = _resolve_variables(resolver, stack, raw_properties.get("Environment"), overrides)
+    layers = list(_resolve_layers(app, stack, raw_properties.get("Layers", [])))
     role_arn = None
     with suppress(TemplateError):  # Permissions are not enforced, so any role will do.
-        role_arn = resolver.resolve(stack, given.get("Role"))
+        role_arn = resolver.resolve(stack, raw_properties.get("Role"))
     try:
         return FunctionConfig(
             name=resolver.name(stack, logical_id),
             handler=properties["Handler"],
-            code_folder=_code_folder(stack, properties["Code"]),
-            layer_folders=tuple(each for each in layers if isinstance(each, Path)),
-            missing_layers=tuple(each for each in layers if isinstance(each, str)),
+            code_folder=_prepare_code_folder(stack, properties["Code"]),
+            layer_folders=tuple(layer for layer in layers if isinstance(layer, Path)),
+            missing_layers=tuple(layer for layer in layers if isinstance(layer, str)),
             environment=variables,
             timeout_s=float(properties.get("Timeout", 3)),
             memory_mb=properties.get("MemorySize", 128),
@@ -360,16 +368,16 @@ def _function(
         raise TemplateError(str(error)) from error
 
 
-def _variables(
+def _resolve_variables(
     resolver: Resolver, stack: Stack, environment: Any, overrides: Mapping[str, str]
 ) -> dict[str, str]:
     """Resolves a function's variables. The error names every variable that has no local value."""
-    declared = resolver.entries(stack, resolver.entries(stack, environment).get("Variables"))
+    definitions = resolver.entries(stack, resolver.entries(stack, environment).get("Variables"))
     variables, errors = {}, {}
-    for name, value in {**declared, **overrides}.items():
+    for name, value in {**definitions, **overrides}.items():
         try:
-            if (resolved := resolver.resolve(stack, value)) is not None:
-                variables[name] = str(resolved)
+            if (local_value := resolver.resolve(stack, value)) is not None:
+                variables[name] = str(local_value)
         except TemplateError as error:
             errors[name] = f"{error} (in the variable {name})"
     if errors:
@@ -379,9 +387,9 @@ def _variables(
     return variables
 
 
-def _layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:
+def _resolve_layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:
     """Yields the folder of each layer or, if it has none, the text that identifies the layer."""
-    folders = dict(app.read(_layer_folder, _LAYER, is_quiet=True))
+    folders = dict(app.read(_read_layer_folder, _LAYER, is_quiet=True))
     if not isinstance(references, list):
         references = app.resolver.resolve(stack, references) or []
     for reference in references:
@@ -393,14 +401,14 @@ def _layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:
             yield folders.get(arn, arn)
 
 
-def _layer_folder(app: _App, stack: Stack, logical_id: str) -> tuple[str, Path]:
+def _read_layer_folder(app: _App, stack: Stack, logical_id: str) -> tuple[str, Path]:
     key = app.properties(stack, logical_id, ("Content",))["Content"].get("S3Key")
     if key not in stack.assets or not stack.assets[key].is_dir():
         raise _NotSupported("the layer is not a folder asset")
     return app.resolver.arn(stack, logical_id), stack.assets[key]
 
 
-def _mapping(app: _App, stack: Stack, logical_id: str) -> MappingSpec:
+def _read_mapping(app: _App, stack: Stack, logical_id: str) -> MappingSpec:
     source = app.properties(stack, logical_id, ("EventSourceArn",)).get("EventSourceArn", "")
     stream, consumer = source_of(source)
     properties = app.properties(stack, logical_id)
@@ -416,38 +424,42 @@ def _mapping(app: _App, stack: Stack, logical_id: str) -> MappingSpec:
     )
 
 
-def _runnable_mapping(app: _App, stack: Stack, logical_id: str, functions: set[str]) -> MappingSpec:
-    mapping = _mapping(app, stack, logical_id)
+def _read_runnable_mapping(
+    app: _App, stack: Stack, logical_id: str, functions: set[str]
+) -> MappingSpec:
+    mapping = _read_mapping(app, stack, logical_id)
     if mapping.function not in functions:
         raise TemplateError(f"the function {mapping.function!r} cannot run locally")
     return mapping
 
 
-def _external_consumers(
-    mappings: Iterable[MappingSpec], defined: Sequence[ConsumerSpec]
+def _find_external_consumers(
+    mappings: Iterable[MappingSpec], app_consumers: Sequence[ConsumerSpec]
 ) -> list[ConsumerSpec]:
-    used = [
-        ConsumerSpec(name=each.consumer, stream=each.stream) for each in mappings if each.consumer
+    consumers = [
+        ConsumerSpec(name=mapping.consumer, stream=mapping.stream)
+        for mapping in mappings
+        if mapping.consumer
     ]
-    return [each for each in dict.fromkeys(used) if each not in defined]
+    return [consumer for consumer in dict.fromkeys(consumers) if consumer not in app_consumers]
 
 
-def _external_destinations(
-    mappings: Iterable[MappingSpec], defined: Sequence[ResourceSpec]
+def _find_external_destinations(
+    mappings: Iterable[MappingSpec], resources: Sequence[ResourceSpec]
 ) -> list[ResourceSpec]:
-    arns = [each.on_failure.split(":") for each in mappings if each.on_failure]
-    used = {(_DESTINATION_TYPES[arn[2]], arn[-1]) for arn in arns}
-    missing = used - {(each.type, each.name) for each in defined}
+    arns = [mapping.on_failure.split(":") for mapping in mappings if mapping.on_failure]
+    destinations = {(_DESTINATION_TYPES[arn[2]], arn[-1]) for arn in arns}
+    missing = destinations - {(resource.type, resource.name) for resource in resources}
     return [ResourceSpec(type=kind, name=name, properties={}) for kind, name in sorted(missing)]
 
 
-def _code_folder(stack: Stack, code: Properties) -> Path:
+def _prepare_code_folder(stack: Stack, code: Properties) -> Path:
     if "ZipFile" in code:
-        return _inline_code(stack, code["ZipFile"])
+        return _write_inline_code(stack, code["ZipFile"])
     return stack.assets[code["S3Key"]]
 
 
-def _inline_code(stack: Stack, source: str) -> Path:
+def _write_inline_code(stack: Stack, source: str) -> Path:
     """Writes inline code into the assembly as ``index.py``, the name CloudFormation gives it."""
     folder = stack.folder / f"inline.{sha256(source.encode()).hexdigest()}"
     folder.mkdir(exist_ok=True)

@@ -101,18 +101,21 @@ def split_options(
     """Divides keyword arguments between a ``MappingConfig`` and ``TrialSettings``. Raises
     ``TypeError`` for an unknown option, and ``MappingError`` for a value that is out of range."""
     parameters, settings = (
-        {each.name for each in fields(k)} for k in (MappingConfig, TrialSettings)
+        {field.name for field in fields(cls)} for cls in (MappingConfig, TrialSettings)
     )
-    unknown = sorted(set(options) - parameters - settings)
-    if unknown:
+    unknown_names = sorted(set(options) - parameters - settings)
+    if unknown_names:
         raise TypeError(
-            f"unknown options: {', '.join(unknown)}; "
+            f"unknown options: {', '.join(unknown_names)}; "
             f"mapping options: {', '.join(sorted(parameters))}; "
             f"trial options: {', '.join(sorted(settings))}"
         )
     return (
-        replace(config or RECOMMENDED, **{k: v for k, v in options.items() if k in parameters}),
-        TrialSettings(**{k: v for k, v in options.items() if k in settings}),
+        replace(
+            config or RECOMMENDED,
+            **{name: value for name, value in options.items() if name in parameters},
+        ),
+        TrialSettings(**{name: value for name, value in options.items() if name in settings}),
     )
 
 
@@ -153,11 +156,14 @@ class MappingTrial(TrialStream):
         self._news = asyncio.Event()
         self._handled = HandledRecords()
         self._has_lot = _refers_to_a_lot(handler)
-        self._skipped_s = -LONGEST_SETTLE_S  # a shared processor has been idle since the last test
+        # The first invocation advances the processor's clock by an extra hour, so that a processor
+        # that tests share appears to have been idle since the last test.
+        self._skipped_s = -LONGEST_SETTLE_S
         self._checkpoints = Checkpoints(on_save=self._news.set)
         self._function = InProcessFunction(
             handler=handler,
-            wall_ms=lambda: EPOCH_MS + self.now_s * 1000,  # handler threads have no running loop
+            # Read the trial's clock directly, because handler threads have no running loop.
+            wall_ms=lambda: EPOCH_MS + self.now_s * 1000,
             name=FUNCTION,
             timeout_s=self.settings.timeout_s,
             duration_s=self.settings.duration_s,
@@ -178,10 +184,10 @@ class MappingTrial(TrialStream):
         self._ignored: FailuresIgnored | None = None
         self._lots = contextlib.ExitStack()
         self._lots.enter_context(without_tables())
-        parked = _parked() if self.settings.redrives else []
-        self._others = {(lot, record.sequence_number) for lot, record in parked}
+        parked_records = _list_parked() if self.settings.redrives else []
+        self._others = {(lot, record.sequence_number) for lot, record in parked_records}
         """The records that another trial of this test left parked."""
-        self._redriving = self.do(self._started(self._redrive()))
+        self._redriving = self.do(self._start_task(self._redrive()))
         if self.settings.start_now:
             self.start()
 
@@ -220,17 +226,17 @@ class MappingTrial(TrialStream):
         if self._mapping is not None and self._running is not None:
             self._mapping.stop()
             self.do(asyncio.wait((self._running,)))
-            running, self._mapping, self._running = self._running, None, None
-            running.result()
+            task, self._mapping, self._running = self._running, None, None
+            task.result()
 
     def run(self, seconds: float) -> None:
         """Advances virtual time."""
-        self.do(self._or_failure(asyncio.sleep(seconds)))
+        self.do(self._wait_or_raise(asyncio.sleep(seconds)))
 
     def run_until(self, condition: Callable[[], bool], within_s: float = 3600.0) -> None:
         """Advances time until ``condition()`` is true. Raises ``TimeoutError`` after
         ``within_s``."""
-        self.do(self._pass_until(condition, within_s))
+        self.do(self._advance_until(condition, within_s))
 
     def settle(self, within_s: float = LONGEST_SETTLE_S) -> None:
         """Lets time pass until every record put so far is handled, filtered out or discarded.
@@ -239,9 +245,9 @@ class MappingTrial(TrialStream):
         ``FailuresIgnored`` if the handler reported failures that this mapping does not read.
         """
         try:
-            self.run_until(lambda: not self._behind(), within_s)
+            self.run_until(lambda: not self._find_unsettled(), within_s)
         except TimeoutError as error:
-            raise TimeoutError(self._unsettled(within_s)) from error
+            raise TimeoutError(self._describe_unsettled(within_s)) from error
 
     @property
     def epoch_ms(self) -> float:
@@ -252,7 +258,10 @@ class MappingTrial(TrialStream):
     def checkpoints(self) -> Mapping[str, Position]:
         """Where the mapping would resume, by shard id: a ``StartingPosition``, or ``SHARD_END``."""
         shards = self._checkpoints.shards.items()
-        return {shard: at if at is SHARD_END else _Checkpoint(at) for shard, at in shards}
+        return {
+            shard: position if position is SHARD_END else _Checkpoint(position)
+            for shard, position in shards
+        }
 
     def handled(self) -> list[str]:
         """The payloads, as text and in order, of the records that are settled and not parked."""
@@ -260,7 +269,11 @@ class MappingTrial(TrialStream):
 
     def given(self) -> list[str]:
         """The payloads, as text and in order, of all delivered records, including duplicates."""
-        return [_text(record) for each in self.invocations for record in each.records]
+        return [
+            _decode_payload(record)
+            for invocation in self.invocations
+            for record in invocation.records
+        ]
 
     def metric(self, name: str) -> list[float]:
         """Returns the values of one metric in the order in which they were emitted."""
@@ -301,30 +314,31 @@ class MappingTrial(TrialStream):
             timing=self.settings.timing or PollTiming.exact(),
         )
         self._running = asyncio.get_running_loop().create_task(self._mapping.run())
-        await self._or_failure(self._mapping.ready.wait())
+        await self._wait_or_raise(self._mapping.ready.wait())
 
     async def _invoke(self, event: dict[str, Any]) -> InvokeResult:
-        begun_s = self.now_s
+        start_s = self.now_s
         ids = self._handled.add_delivered(event["Records"])
         result = await self._call_function(event)
-        made = Invocation(begun_s, event, result)
-        self.invocations.append(made)
+        invocation = Invocation(start_s, event, result)
+        self.invocations.append(invocation)
         if result.error is not None:  # pytest shows this log entry if the test fails.
             _log.error("the function failed: %s", dict(result.error))
-        done = handled_count(result, made.sequence_numbers, self.config) or 0
-        self._handled.acknowledge(ids[:done])
+        success_count = handled_count(result, invocation.sequence_numbers, self.config) or 0
+        self._handled.acknowledge(ids[:success_count])
         if not self.config.report_batch_item_failures and isinstance(result.payload, dict):
-            reported = result.payload.get("batchItemFailures")
-            if reported:
-                self._ignored = FailuresIgnored(reported)
+            failures = result.payload.get("batchItemFailures")
+            if failures:
+                self._ignored = FailuresIgnored(failures)
         self._news.set()
         return result
 
-    async def _started(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return asyncio.get_running_loop().create_task(work)
+    async def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return asyncio.get_running_loop().create_task(coroutine)
 
     async def _redrive(self) -> None:
-        """Play the deployed schedule, which invokes the function even when nothing is parked."""
+        """Sends a redrive event every minute to a handler that has a parking lot. Like the deployed
+        schedule, it does so even when nothing is parked."""
         while self.settings.redrives:
             await asyncio.sleep(60)
             if not self._has_lot:
@@ -340,16 +354,16 @@ class MappingTrial(TrialStream):
     async def _call_function(self, event: dict[str, Any]) -> InvokeResult:
         SystemClock.skipped_s += self.now_s - self._skipped_s
         self._skipped_s = self.now_s
-        opened = len(opened_lots())
+        lot_count = len(opened_lots())
         result = await self._function.invoke(event)
         if self.settings.redrives:
-            parked = [
+            parked_records = [
                 record
-                for lot, record in _parked()
+                for lot, record in _list_parked()
                 if (lot, record.sequence_number) not in self._others
             ]
-            self._has_lot |= bool(parked) or len(opened_lots()) > opened
-            self._handled.set_parked(parked)
+            self._has_lot |= bool(parked_records) or len(opened_lots()) > lot_count
+            self._handled.set_parked(parked_records)
         return result
 
     async def _take_message(self, message: dict[str, Any]) -> None:
@@ -358,41 +372,41 @@ class MappingTrial(TrialStream):
         self.on_failure.append(message)
         self._news.set()
 
-    async def _pass_until(self, condition: Callable[[], bool], within_s: float) -> None:
+    async def _advance_until(self, condition: Callable[[], bool], within_s: float) -> None:
         async with asyncio.timeout(within_s):
             while not condition():
                 self._news.clear()
-                await self._or_failure(self._news.wait())
+                await self._wait_or_raise(self._news.wait())
 
-    async def _or_failure(self, waiting: Coroutine[Any, Any, Any]) -> None:
-        """Awaits ``waiting``, but raises the mapping's error if the mapping fails first."""
-        awaited = asyncio.ensure_future(waiting)
-        running = [] if self._running is None else [self._running]
+    async def _wait_or_raise(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Awaits ``coroutine``, but raises the mapping's error if the mapping fails first."""
+        task = asyncio.ensure_future(coroutine)
+        mapping_tasks = [] if self._running is None else [self._running]
         try:
-            await asyncio.wait((awaited, *running), return_when=asyncio.FIRST_COMPLETED)
-            if running and running[0].done():
-                running[0].result()
+            await asyncio.wait((task, *mapping_tasks), return_when=asyncio.FIRST_COMPLETED)
+            if mapping_tasks and mapping_tasks[0].done():
+                mapping_tasks[0].result()
         finally:
-            awaited.cancel()
-        ignored, self._ignored = self._ignored, None
-        if ignored is not None:
-            raise ignored
+            task.cancel()
+        error, self._ignored = self._ignored, None
+        if error is not None:
+            raise error
 
-    def _behind(self) -> list[str]:
+    def _find_unsettled(self) -> list[str]:
         """Returns the IDs of the shards whose checkpoint is behind the last record written."""
         return [
             shard_id
             for shard_id, number in self._last_put.items()
-            if not _reached(self._checkpoints.shards.get(shard_id, {}), number)
+            if not _has_reached(self._checkpoints.shards.get(shard_id, {}), number)
         ]
 
-    def _unsettled(self, within_s: float) -> str:
-        last = self.invocations[-1].result if self.invocations else None
-        came_to = "nothing was invoked"
-        if last is not None:
-            answer = last.payload if last.error is None else dict(last.error)
-            came_to = f"the last of {len(self.invocations)} invocations gave {answer}"
-        return f"not settled within {within_s:g} s: {', '.join(self._behind())}; {came_to}"
+    def _describe_unsettled(self, within_s: float) -> str:
+        last_result = self.invocations[-1].result if self.invocations else None
+        summary = "nothing was invoked"
+        if last_result is not None:
+            response = last_result.payload if last_result.error is None else dict(last_result.error)
+            summary = f"the last of {len(self.invocations)} invocations gave {response}"
+        return f"not settled within {within_s:g} s: {', '.join(self._find_unsettled())}; {summary}"
 
 
 def _refers_to_a_lot(handler: Handler) -> bool:
@@ -402,14 +416,14 @@ def _refers_to_a_lot(handler: Handler) -> bool:
     if not inspect.isfunction(function):
         return False
     try:
-        names = inspect.getclosurevars(function)
-    except ValueError:  # it refers to a variable that is not assigned yet
+        closure = inspect.getclosurevars(function)
+    except ValueError:  # The handler refers to an unassigned variable.
         return False
-    values = (*names.nonlocals.values(), *names.globals.values())
-    return any(isinstance(each, KeyedBatchProcessor) and each.lot is not None for each in values)
+    values = (*closure.nonlocals.values(), *closure.globals.values())
+    return any(isinstance(value, KeyedBatchProcessor) and value.lot is not None for value in values)
 
 
-def _parked() -> list[tuple[ParkingLot, Parked]]:
+def _list_parked() -> list[tuple[ParkingLot, Parked]]:
     """Returns every record parked in this process, with its lot.
 
     The records of each key are in order.
@@ -422,9 +436,9 @@ def _parked() -> list[tuple[ParkingLot, Parked]]:
     ]
 
 
-def _reached(position: Position, number: str) -> bool:
+def _has_reached(position: Position, number: str) -> bool:
     return position is SHARD_END or int(position.get("SequenceNumber", -1)) >= int(number)
 
 
-def _text(record: Mapping[str, Any]) -> str:
+def _decode_payload(record: Mapping[str, Any]) -> str:
     return base64.b64decode(record["kinesis"]["data"]).decode(errors="replace")

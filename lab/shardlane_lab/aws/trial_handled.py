@@ -41,8 +41,8 @@ class HandledRecords:
         return ids
 
     def acknowledge(self, ids: Sequence[EntryId]) -> None:
-        """Counts the entries that are not parked as handled. Among equal parts of an aggregate,
-        the parked ones are the last."""
+        """Counts the entries that are not parked as handled. If only some of an aggregate's
+        identical parts are parked, the earlier ones count as handled."""
         remaining = Counter(ids) - Counter(self._parked)
         for entry_id in ids:
             if remaining[entry_id] and entry_id.sequence_number not in self._changed_numbers:
@@ -51,16 +51,16 @@ class HandledRecords:
 
     def set_parked(self, records: Iterable[Parked]) -> None:
         """Replaces the parked entries, and counts those that have left the lot as handled."""
-        before, self._parked = self._parked, []
+        previous_ids, self._parked = self._parked, []
         self._changed_numbers.clear()
         for record in records:
             number = record.sequence_number
             key = record.key if record.partition_key is None else record.partition_key
             entry_id = EntryId(number, key, record.delivered_digest)
-            delivered = self._delivered.get(number, {})
-            if entry_id in delivered:
+            payloads = self._delivered.get(number, {})
+            if entry_id in payloads:
                 self._parked.append(entry_id)
             elif number not in self._changed_numbers:
                 self._changed_numbers.add(number)
-                self._parked += delivered
-        self.acknowledge(before)
+                self._parked += payloads
+        self.acknowledge(previous_ids)

@@ -20,7 +20,8 @@ MOST_AT_ONCE = 500
 class _TrialLoop(VirtualTimeLoop):
     @contextmanager
     def shardlane_suspended(self) -> Iterator[None]:
-        """Lets the processor run an async handler on its own loop. Virtual time stands still."""
+        """Suspends this event loop, so that the processor can run an async handler on its own loop.
+        Virtual time does not advance in the meantime."""
         task = asyncio.current_task()
         assert task is not None  # Every invocation runs in a task.
         asyncio._leave_task(self, task)
@@ -44,12 +45,12 @@ class TrialStream:
     def put(self, data: object, key: str = "key", *, hash_key: str | None = None) -> str:
         """Puts one record and returns its sequence number. ``data`` may be bytes, text, or
         anything that JSON can hold. ``hash_key`` chooses the shard (``ExplicitHashKey``)."""
-        request: dict[str, Any] = {"Data": _bytes(data), "PartitionKey": key}
+        request: dict[str, Any] = {"Data": _encode_payload(data), "PartitionKey": key}
         if hash_key is not None:
             request["ExplicitHashKey"] = hash_key
-        answer = self.kinesis("PutRecord", **request)
-        self._last_put[answer["ShardId"]] = answer["SequenceNumber"]
-        return str(answer["SequenceNumber"])
+        response = self.kinesis("PutRecord", **request)
+        self._last_put[response["ShardId"]] = response["SequenceNumber"]
+        return str(response["SequenceNumber"])
 
     def put_all(self, records: Sequence[tuple[object, str]]) -> list[str]:
         """Puts ``(data, key)`` pairs in order with ``PutRecords``, without advancing time. Raises
@@ -57,7 +58,7 @@ class TrialStream:
         numbers: list[str] = []
         for start in range(0, len(records), MOST_AT_ONCE):
             entries = [
-                {"Data": _bytes(data), "PartitionKey": key}
+                {"Data": _encode_payload(data), "PartitionKey": key}
                 for data, key in records[start : start + MOST_AT_ONCE]
             ]
             for entry in self.kinesis("PutRecords", Records=entries)["Records"]:
@@ -74,7 +75,8 @@ class TrialStream:
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine, such as a call of ``client``, in the trial's virtual time."""
-        # Runner.run() sets and resets signal handlers, which would take a third of a trial's time.
+        # Use the loop directly, because Runner.run() sets and resets signal handlers, which would
+        # take a third of a trial's time.
         return self._runner.get_loop().run_until_complete(work)
 
     @property
@@ -83,7 +85,7 @@ class TrialStream:
         return self._runner.get_loop().time()
 
 
-def _bytes(data: object) -> bytes:
+def _encode_payload(data: object) -> bytes:
     if isinstance(data, bytes):
         return data
     return data.encode() if isinstance(data, str) else json.dumps(data).encode()

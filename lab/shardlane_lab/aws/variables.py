@@ -6,6 +6,9 @@ _PROXY_VARIABLES = ("ALL_PROXY", "FTP_PROXY", "HTTP_PROXY", "HTTPS_PROXY", "NO_P
 
 
 def can_redirect_requests(name: str) -> bool:
-    """Whether the variable configures an AWS SDK, a proxy or the import path, which could supply
-    an SDK that ignores the local endpoints. Python reads proxy variables in any case."""
+    """Whether the variable configures an AWS SDK, a proxy or the import path.
+
+    The import path could supply an SDK that ignores the local endpoints. The check ignores letter
+    case, as Python does when it reads proxy variables.
+    """
     return name.upper().startswith("AWS_") or name.upper() in (*_PROXY_VARIABLES, "PYTHONPATH")

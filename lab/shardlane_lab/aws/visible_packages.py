@@ -16,9 +16,11 @@ from shardlane_lab.aws.missing_imports import RUNTIME_PACKAGES, search_path
 from shardlane_lab.aws.sandbox import FunctionConfig, VisiblePackages
 
 _RUNTIME_DISTRIBUTIONS = ("awslambdaric", "boto3", "pip", "tzdata")
-"""``tzdata`` replaces the time zone database of Lambda's system on a machine that has none."""
+"""The distributions that every function can use. ``tzdata`` stands in for Lambda's system time zone
+database on a machine that has none."""
 _BACKPORTS = ("backports.zstd", "importlib-metadata", "importlib-resources", "typing-extensions")
-"""Code that uses a newer standard library on AWS falls back to these on an older Python."""
+"""Backports of standard modules, which code written for a newer Python on AWS may need when the lab
+runs an older one."""
 _PATH_VARIABLES = ("AWS_LAMBDA_EXEC_WRAPPER", "PYTHONPATH")
 _PACKAGE_LISTS = ("Pipfile", "pyproject.toml", "requirements.txt")
 
@@ -32,24 +34,27 @@ def hide_undeployed_packages(function: FunctionConfig, *, watch: bool = False) -
         or _may_be_unbundled(function, watch)
         or any(name in function.environment for name in _PATH_VARIABLES)
         or any(file for root in roots for file in root.glob("*.pth"))
-        # Python 3.12 and 3.13 removed standard modules, which any package could supply here.
+        # Hide nothing from an older runtime: Python 3.12 and 3.13 removed standard modules, and any
+        # of the lab's packages could supply their replacements.
         or version < min(sys.version_info[:2], (3, 13))
     ):
         return function
-    names = [*_RUNTIME_DISTRIBUTIONS, *_conditional_requirements(roots)]
+    names = [*_RUNTIME_DISTRIBUTIONS, *_find_conditional_requirements(roots)]
     if version < (3, 12):
-        names.append("setuptools")  # Python installed it together with pip.
+        names.append("setuptools")  # Before 3.12, Python installed setuptools with pip.
     if function.runtime != local_runtime():
         names += _BACKPORTS
-    if substituted := set(_substituted_modules(roots)):
+    if substitutes := set(_find_substituted_modules(roots)):
         providers = metadata.packages_distributions()
-        names += [name for module in substituted for name in providers.get(module, ()) if name]
-    distributions = _with_dependencies(names)
+        names += [name for module in substitutes for name in providers.get(module, ()) if name]
+    distributions = _collect_distributions(names)
     modules = {
-        _top_level_name(str(file)) for found in distributions.values() for file in found.files or ()
+        _get_top_level_name(str(file))
+        for distribution in distributions.values()
+        for file in distribution.files or ()
     }
-    visible = VisiblePackages(sorted(modules | substituted | RUNTIME_PACKAGES), [*distributions])
-    return replace(function, visible_packages=visible)
+    packages = VisiblePackages(sorted(modules | substitutes | RUNTIME_PACKAGES), [*distributions])
+    return replace(function, visible_packages=packages)
 
 
 def _may_be_unbundled(function: FunctionConfig, watch: bool) -> bool:
@@ -62,45 +67,45 @@ def _may_be_unbundled(function: FunctionConfig, watch: bool) -> bool:
     return is_source and any((code / name).is_file() for name in _PACKAGE_LISTS)
 
 
-def _substituted_modules(roots: Iterable[Path]) -> Iterator[str]:
+def _find_substituted_modules(roots: Iterable[Path]) -> Iterator[str]:
     """Yields the deployed modules for which a sandbox may need the lab's copy. They are compiled
     for another Python, or are in a layer's ``site-packages``, which a sandbox does not search."""
     for root in roots:
         if root.name == "site-packages":
-            yield from (_top_level_name(path.name) for path in root.iterdir())
+            yield from (_get_top_level_name(path.name) for path in root.iterdir())
         else:
-            yield from map(_top_level_name, unloadable_modules([root]))
+            yield from map(_get_top_level_name, unloadable_modules([root]))
 
 
-def _top_level_name(file: str) -> str:
+def _get_top_level_name(file: str) -> str:
     return re.split(r"[/.]", file)[0]
 
 
-def _conditional_requirements(roots: Iterable[Path]) -> Iterator[str]:
+def _find_conditional_requirements(roots: Iterable[Path]) -> Iterator[str]:
     """Yields what the deployed packages require only on some Python versions or systems. A build
     for Lambda can lack a package that this machine needs."""
     for distribution in metadata.distributions(path=[str(root) for root in roots]):
-        for name, marker in _requirements(distribution):
+        for name, marker in _read_requirements(distribution):
             if marker and ("extra" not in marker or "_version" in marker):
                 yield name
 
 
-def _with_dependencies(names: Iterable[str]) -> dict[str, metadata.Distribution]:
+def _collect_distributions(names: Iterable[str]) -> dict[str, metadata.Distribution]:
     """Returns the lab's distributions of these names and their dependencies, without extras."""
-    found, pending = {}, list(names)
+    distributions, pending = {}, list(names)
     while pending:
         with suppress(metadata.PackageNotFoundError):
             distribution = metadata.distribution(pending.pop())
-            if distribution.name and distribution.name not in found:
-                found[distribution.name] = distribution
-                required = _requirements(distribution)
-                pending += [name for name, marker in required if "extra" not in marker]
-    return found
+            if distribution.name and distribution.name not in distributions:
+                distributions[distribution.name] = distribution
+                requirements = _read_requirements(distribution)
+                pending += [name for name, marker in requirements if "extra" not in marker]
+    return distributions
 
 
-def _requirements(distribution: metadata.Distribution) -> Iterator[tuple[str, str]]:
+def _read_requirements(distribution: metadata.Distribution) -> Iterator[tuple[str, str]]:
     """Yields the name and the environment marker of each requirement."""
     with suppress(OSError, ValueError):  # Lambda runs a package whose metadata is unreadable.
         for requirement in distribution.requires or ():
-            if name := re.match(r"[\w.-]+", requirement):
-                yield name[0], requirement.partition(";")[2]
+            if match := re.match(r"[\w.-]+", requirement):
+                yield match[0], requirement.partition(";")[2]

@@ -36,7 +36,7 @@ class Window:
         return len(json.dumps(self.state, separators=(",", ":"))) > MAX_STATE_BYTES
 
     def together(self, first: Record, other: Record) -> bool:
-        return self._start_of(first) == self._start_of(other)
+        return self._compute_start_ms(first) == self._compute_start_ms(other)
 
     def due_ms(self, upcoming: Record | None, now_ms: float) -> float:
         """Returns when to close the open window: now if the next record belongs to another window,
@@ -45,12 +45,12 @@ class Window:
             return float("inf")
         if upcoming is None:
             return self.start_ms + self._length_ms + LATE_MS
-        return float("inf") if self._start_of(upcoming) == self.start_ms else now_ms
+        return float("inf") if self._compute_start_ms(upcoming) == self.start_ms else now_ms
 
     def enter(self, record: Record) -> None:
         """Opens the record's window with an empty state, unless a window is already open."""
         if self.start_ms is None:
-            self.start_ms, self.state = self._start_of(record), {}
+            self.start_ms, self.state = self._compute_start_ms(record), {}
 
     def close(self) -> None:
         self.start_ms = None
@@ -62,8 +62,8 @@ class Window:
         assert self.start_ms is not None
         return {
             "window": {
-                "start": _iso(self.start_ms),
-                "end": _iso(self.start_ms + self._length_ms),
+                "start": _format_iso(self.start_ms),
+                "end": _format_iso(self.start_ms + self._length_ms),
             },
             "state": self.state,
             "shardId": shard_id,
@@ -72,9 +72,9 @@ class Window:
             "isWindowTerminatedEarly": early,
         }
 
-    def _start_of(self, record: Record) -> float:
+    def _compute_start_ms(self, record: Record) -> float:
         return record.arrival_ms // self._length_ms * self._length_ms
 
 
-def _iso(at_ms: float) -> str:
-    return datetime.fromtimestamp(at_ms / 1000.0, tz=UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def _format_iso(epoch_ms: float) -> str:
+    return datetime.fromtimestamp(epoch_ms / 1000.0, tz=UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

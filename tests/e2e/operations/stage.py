@@ -204,11 +204,11 @@ class RecordedStack(LocalStack):
         super().__init__(template, **options)
         self._recorder = recorder
 
-    def _endpoints(self):
-        return self._recorder.in_front_of(super()._endpoints())
+    def _get_endpoints(self):
+        return self._recorder.in_front_of(super()._get_endpoints())
 
     def variables(self):
-        return super().variables() | super()._endpoints()
+        return super().variables() | super()._get_endpoints()
 
 
 @contextmanager
