@@ -11,7 +11,7 @@ from shardlane_lab.dashboard import parse_alarm
 from shardlane_lab.metric import Datum
 from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps
 from stacks.settings import stage_settings
-from stacks.synth import ROOT, file_context
+from stacks.synth import file_context
 from tests.e2e.docs.commands import check
 from tests.e2e.operations.changed_consumer import blocks
 from tests.stacks.cloud_assembly import CloudAssembly, recorded
@@ -121,7 +121,7 @@ def test_under_stop_only_the_alarms_on_parked_keys_lead_to_the_lot(alarms):
 
 
 def test_the_documented_settings_give_both_consumers_the_highest_limits():
-    (block,) = blocks("Set the highest limits", "json", ROOT / "docs/reference/settings.md")
+    (block,) = blocks("Set the highest limits", "json")
     stages = file_context()["stages"]
     settings = stage_settings("dev", stages, json.loads(block))
     for consumer in (settings.standard, settings.efo):
