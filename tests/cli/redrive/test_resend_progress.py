@@ -83,7 +83,7 @@ def test_resend_in_a_terminal_works_without_standard_output(discarded, monkeypat
     discarded.discard(S3, ("bob", b"b1"))
     events = []
     # The usual function would write its metrics to this process's standard output.
-    discarded.handler = lambda event, context: events.append(event)
+    discarded.handler = lambda event, context: events.append(event) or {}
     with redirect_stdout(None):
         discarded.redrive(*S3)
     assert len(events) == 1
