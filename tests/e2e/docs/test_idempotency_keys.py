@@ -83,7 +83,8 @@ def deploy(dynamodb_client, kinesis_mapping):
     def start(key, source="efo", policy="park"):
         persistence = idempotency.DynamoDBPersistenceLayer(table, boto3_client=dynamodb_client)
         app = Billing(key, policy, persistence)
-        return app, kinesis_mapping(app.lambda_handler, source=source, batch_size=BATCH_SIZE)
+        options = {"source": source, "batch_size": BATCH_SIZE, "timeout_s": 120}
+        return app, kinesis_mapping(app.lambda_handler, **options)
 
     return start
 
