@@ -12,19 +12,28 @@ from tests.e2e.docs.blocks import ROOT, pages
 from tests.stacks.quick_start_app import APP, synthesized
 
 PARKING = ROOT / "docs/concepts/parking.md"
-LARGE_STREAMS = ROOT / "docs/operations/large-streams.md"
+CHANGING = ROOT / "docs/operations/changing-a-consumer.md"
 DEFAULTS = MappingProps(policy=Policy.STOP)
 HOUR_S = 3_600
 OFFER_STOP = [
     "README.md",
+    "docs/concepts/choosing-a-consumer.md",
+    "docs/concepts/delivery-guarantees.md",
     "docs/getting-started/checklist.md",
     "docs/getting-started/deploy.md",
+    "docs/getting-started/lambda.md",
     "docs/guides/cdk.md",
+    "docs/guides/lambda.md",
     "docs/guides/sam-and-terraform.md",
+    "docs/migration/deploying.md",
+    "docs/migration/four-stack-app.md",
+    "docs/migration/powertools.md",
     "docs/operations/changing-a-consumer.md",
     "docs/operations/large-streams.md",
+    "docs/operations/runbooks.md",
     "docs/reference/failures.md",
     "docs/reference/settings.md",
+    "examples/existing_stream/README.md",
 ]
 LIMITS = re.compile(r"(\d+) retries (?:or|and a record age of) one hour")
 
@@ -63,12 +72,14 @@ def seconds_until_discarded(trial, *, step_s, at_most_s):
 
 
 @pytest.mark.parametrize("page", OFFER_STOP)
-def test_a_page_that_offers_stop_links_to_its_default_limits(page):
-    assert "parking.md#stop-discards-records-by-default" in prose(ROOT / page)
+def test_a_page_that_offers_stop_names_the_loss_and_links_to_the_limits(page):
+    sentences = re.split(r"\.\** | \| ", prose(ROOT / page))
+    link = "parking.md#stop-discards-records-by-default"
+    assert any("discard" in text.replace(link, "") for text in sentences if link in text)
 
 
 def test_the_stated_limits_are_those_of_the_construct_and_the_terraform_module():
-    assert LIMITS.search(prose(PARKING))
+    assert LIMITS.search(prose(PARKING).partition("### `stop` discards records by default")[2])
     texts = [*map(prose, pages(ROOT)), " ".join(FailurePolicy.stop.__doc__.split())]
     assert {int(each) for text in texts for each in LIMITS.findall(text)} == {DEFAULTS.retries}
     assert DEFAULTS.age_s == HOUR_S
@@ -110,7 +121,7 @@ def test_the_default_app_discards_a_healthy_backlog_after_an_hour(assembly, kine
 def large_stream(tmp_path_factory):
     """The assembly of the quick start's app with the arguments that the page adds."""
     source = f"from shardlane_cdk import MappingProps, Policy\n{APP}"
-    for call, argument in re.findall(r"\| `(\w+)` \| `(\w+=.+?)` \|", prose(LARGE_STREAMS)):
+    for call, argument in re.findall(r"\| `(\w+)` \| `(\w+=.+?)` \|", prose(CHANGING)):
         source, count = re.subn(rf"(\b{call}\(.*)\)", rf"\1, {argument})", source)
         assert count == 1
     return synthesized(source, tmp_path_factory.mktemp("large-stream"))
@@ -143,7 +154,7 @@ def test_the_settings_for_a_large_stream_are_the_highest_that_synthesize(large_s
 def test_the_highest_retries_outlast_a_day_but_not_the_printed_retention(
     large_stream, kinesis_mapping
 ):
-    (hours,) = figures_in(LARGE_STREAMS, r"10,000 retries last about (\d+) hours")
+    (hours,) = figures_in(CHANGING, r"10,000 retries last about (\d+) hours")
     retention_h = large_stream.one("AWS::Kinesis::Stream").properties["RetentionPeriodHours"]
     config = read_assembly(large_stream.folder).mappings[0].config
     trial = kinesis_mapping(stopping_function([]), config=config, retention_hours=retention_h)
