@@ -39,8 +39,8 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
     ``cdk.context.json``. The default account and Region are the local ones, unless the environment
     sets them. Raises ``AssemblyError``.
     """
-    config = _config(app)
-    values = {**_cached_context(app), **config.get("context", {}), **(context or {})}
+    config = _read_config(app)
+    values = {**_read_cached_context(app), **config.get("context", {}), **(context or {})}
     if shutil.which("node") is None:
         raise AssemblyError(
             "the AWS CDK needs Node.js 22 or later, and `node` is not on the PATH: install it"
@@ -55,25 +55,25 @@ def synthesize(app: Path, outdir: Path, context: Mapping[str, Any] | None = None
         # The constructs then only warn about a function that is too large for Lambda.
         "SHARDLANE_LAB_SYNTHESIS": "1",
     }
-    with _locked(outdir):
-        done = subprocess.run(
-            _command(config["app"]),
+    with _lock_output(outdir):
+        result = subprocess.run(
+            _build_command(config["app"]),
             shell=True,  # `cdk init` writes a command with &&, and the CDK CLI uses a shell too.
             cwd=app,
-            env=environment | _context_variables(values, outdir),
+            env=environment | _build_context_variables(values, outdir),
             capture_output=True,
             text=True,
             errors="replace",
             check=False,
         )
-    if done.returncode != 0:
-        output = "\n".join(filter(None, (done.stdout.strip(), done.stderr.strip())))
+    if result.returncode != 0:
+        output = "\n".join(filter(None, (result.stdout.strip(), result.stderr.strip())))
         raise AssemblyError(f"{app}: `{config['app']}` failed:\n{output}\n{_USE_THE_CLI}")
     return outdir
 
 
-def _cached_context(app: Path) -> dict[str, Any]:
-    """The file is only a cache, so an invalid one does not stop a local run."""
+def _read_cached_context(app: Path) -> dict[str, Any]:
+    """Returns the values in ``cdk.context.json``. An invalid cache does not stop a local run."""
     path = app / "cdk.context.json"
     try:
         return _read(path) if path.is_file() else {}
@@ -82,7 +82,7 @@ def _cached_context(app: Path) -> dict[str, Any]:
         return {}
 
 
-def _context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, str]:
+def _build_context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, str]:
     """Passes a context that is too large for a variable in a file, as the CDK CLI does."""
     text = json.dumps(context)
     if len(text) <= MAX_VARIABLE_CHARACTERS:
@@ -93,7 +93,7 @@ def _context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, st
 
 
 @contextmanager
-def _locked(outdir: Path) -> Iterator[None]:
+def _lock_output(outdir: Path) -> Iterator[None]:
     """Waits for other commands, because the CDK bundles each asset in a fixed temporary folder."""
     outdir.mkdir(parents=True, exist_ok=True)
     with (outdir / ".shardlane.lock").open("w") as lock:
@@ -104,7 +104,7 @@ def _locked(outdir: Path) -> Iterator[None]:
         yield
 
 
-def _config(app: Path) -> dict[str, Any]:
+def _read_config(app: Path) -> dict[str, Any]:
     path = app / "cdk.json"
     if not path.is_file():
         raise AssemblyError(
@@ -119,7 +119,7 @@ def _config(app: Path) -> dict[str, Any]:
     return config
 
 
-def _command(app_command: str) -> str:
+def _build_command(app_command: str) -> str:
     """Replaces a plain ``python`` with the lab's interpreter.
 
     That interpreter has the CDK even if no virtual environment is active.
@@ -153,12 +153,12 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
     """Returns the top-level stacks. Raises ``TemplateError`` if ``folder`` has none."""
     manifest = _read(folder / "manifest.json")
     stacks = [
-        _stack(folder, artifact_id, artifact)
+        _read_stack(folder, artifact_id, artifact)
         for artifact_id, artifact in manifest.get("artifacts", {}).items()
         if artifact.get("type") == "aws:cloudformation:stack"
     ]
     if not stacks:
-        stages = " or ".join(f"--assembly {each}" for each in stage_folders(folder))
+        stages = " or ".join(f"--assembly {stage}" for stage in stage_folders(folder))
         advice = f"; to run a stage, pass {stages}" if stages else ""
         raise TemplateError(f"{folder / 'manifest.json'} lists no stacks{advice}")
     return tuple(stacks)
@@ -175,7 +175,7 @@ def stage_folders(folder: Path) -> list[Path]:
 
 def missing_lookups(folder: Path) -> list[str]:
     """Returns the context keys that the app looked up, and that only an account can supply."""
-    return [each["key"] for each in _read(folder / "manifest.json").get("missing", ())]
+    return [lookup["key"] for lookup in _read(folder / "manifest.json").get("missing", ())]
 
 
 def synthesis_warnings(folder: Path, warning_id: str) -> Iterator[str]:
@@ -197,18 +197,18 @@ def construct_metadata(folder: Path, kind: str) -> Iterator[tuple[str, str]]:
                     yield path.lstrip("/"), str(entry.get("data"))
 
 
-def _stack(folder: Path, artifact_id: str, artifact: Mapping[str, Any]) -> Stack:
+def _read_stack(folder: Path, artifact_id: str, artifact: Mapping[str, Any]) -> Stack:
     properties = artifact["properties"]
     return Stack(
         name=properties.get("stackName", artifact_id),
         template=_read(folder / properties["templateFile"]),
-        assets=_assets(folder, artifact_id),
+        assets=_read_assets(folder, artifact_id),
         folder=folder,
         root_path=artifact.get("displayName", artifact_id),
     )
 
 
-def _assets(folder: Path, artifact_id: str) -> dict[str, Path]:
+def _read_assets(folder: Path, artifact_id: str) -> dict[str, Path]:
     path = folder / f"{artifact_id}.assets.json"
     return map_asset_files(_read(path), folder) if path.is_file() else {}
 

@@ -26,7 +26,7 @@ ENVELOPE_BYTES = 564
 """The size that the service reserves for a record in an event, excluding its data."""
 
 
-@dataclass(slots=True)  # Not frozen, which would triple the time to create one.
+@dataclass(slots=True)  # A frozen dataclass would take three times as long to create.
 class Record:
     """A record that the mapping has read. ``index`` is its position in the shard's read order."""
 
@@ -121,18 +121,18 @@ class Gathering:
         ``together(first, other)`` decides whether ``other`` can be in the same batch as ``first``.
         """
         waiting, first, size = self._records, self._records[0], 0
-        taken: list[Record] = []
+        records: list[Record] = []
         for _ in range(min(len(waiting), self._config.batch_size)):
             size_with_it = size + waiting[0].event_bytes
-            if taken and size_with_it > MAX_EVENT_BYTES:
+            if records and size_with_it > MAX_EVENT_BYTES:
                 break
             if together is not None and not together(first, waiting[0]):
                 break
-            taken.append(waiting.popleft())
+            records.append(waiting.popleft())
             size = size_with_it
         self._bytes -= size
         self._opened_s = now_s
-        return Batch(tuple(taken))
+        return Batch(tuple(records))
 
 
 class Watermark:
@@ -182,26 +182,26 @@ def handled_count(
     """
     if result.failed:
         return None
-    if config.tumbling_window_s and not isinstance(_member(result.payload, "state"), dict):
+    if config.tumbling_window_s and not isinstance(_get_member(result.payload, "state"), dict):
         return None
-    failures = _member(result.payload, "batchItemFailures")
+    failures = _get_member(result.payload, "batchItemFailures")
     if not config.report_batch_item_failures or failures is None or failures == []:
         return len(numbers)
     if not isinstance(failures, list):
         return None
     # The parts of an aggregate share a number, and the retry resumes at the first of them.
     places = {number: place for place, number in reversed(list(enumerate(numbers)))}
-    reported = [_member(item, "itemIdentifier") for item in failures]
-    if not all(isinstance(each, str) and each for each in reported):
+    identifiers = [_get_member(item, "itemIdentifier") for item in failures]
+    if not all(isinstance(number, str) and number for number in identifiers):
         return None
-    known = [places[each] for each in reported if each in places]
-    if len(known) < len(reported) and config.undocumented.unknown_identifier == "fail-batch":
+    indexes = [places[number] for number in identifiers if number in places]
+    if len(indexes) < len(identifiers) and config.undocumented.unknown_identifier == "fail-batch":
         return None
     # Records are sorted by sequence number, so the lowest position has the lowest number.
-    return min(known, default=len(numbers))
+    return min(indexes, default=len(numbers))
 
 
-def _member(payload: Any, name: str) -> Any:
+def _get_member(payload: Any, name: str) -> Any:
     return payload.get(name) if isinstance(payload, dict) else None
 
 
@@ -231,24 +231,27 @@ class Decision:
 def after_invoke(batch: Batch, handled: int | None, config: MappingConfig) -> Decision:
     """Decides the outcome of an invocation, which ``batch.invokes`` must already include."""
     if handled:
-        return _after_progress(batch, handled, config)
-    halved = config.bisect_batch_on_function_error and (
+        return _decide_after_progress(batch, handled, config)
+    should_split = config.bisect_batch_on_function_error and (
         handled is None or config.undocumented.first_reported_is_halved
     )
-    if halved and len(batch.records) > 1:
-        return Decision(todo=_halves(batch))
+    if should_split and len(batch.records) > 1:
+        return Decision(todo=_split_batch(batch))
     return _retry(batch, config)
 
 
-def _after_progress(batch: Batch, handled: int, config: MappingConfig) -> Decision:
-    done, rest = batch.records[:handled], replace(batch, records=batch.records[handled:])
-    if not rest.records:
-        return Decision(handled=done)
+def _decide_after_progress(batch: Batch, count: int, config: MappingConfig) -> Decision:
+    handled_records, remainder = (
+        batch.records[:count],
+        replace(batch, records=batch.records[count:]),
+    )
+    if not remainder.records:
+        return Decision(handled=handled_records)
     if config.undocumented.progress_restarts_retries:
-        return Decision(handled=done, todo=(Batch(rest.records),))
+        return Decision(handled=handled_records, todo=(Batch(remainder.records),))
     if config.bisect_batch_on_function_error and config.undocumented.partial_split_is_free:
-        return Decision(handled=done, todo=(rest,))
-    return replace(_retry(rest, config), handled=done, pause_s=0.0)
+        return Decision(handled=handled_records, todo=(remainder,))
+    return replace(_retry(remainder, config), handled=handled_records, pause_s=0.0)
 
 
 def _retry(batch: Batch, config: MappingConfig) -> Decision:
@@ -258,7 +261,7 @@ def _retry(batch: Batch, config: MappingConfig) -> Decision:
     return Decision(todo=(again,), pause_s=config.undocumented.pause_s(batch.retries))
 
 
-def _halves(batch: Batch) -> tuple[Batch, Batch]:
+def _split_batch(batch: Batch) -> tuple[Batch, Batch]:
     """Splits a batch into two halves. Splitting does not count as a retry."""
     middle = len(batch.records) // 2
     return (
@@ -271,7 +274,7 @@ def after_too_large(batch: Batch) -> Decision:
     """Splits a batch whose event is too large, because a retry cannot help. A single record that is
     too large is discarded."""
     if len(batch.records) > 1:
-        return Decision(todo=_halves(batch))
+        return Decision(todo=_split_batch(batch))
     return Decision(given_up=GivenUp(batch, "RetryAttemptsExhausted"))
 
 
@@ -283,17 +286,21 @@ def before_invoke(
     limit_ms = retention_ms
     if config.maximum_record_age_s != INFINITE:
         limit_ms = min(limit_ms, config.maximum_record_age_s * 1000.0)
-    expired = 0
-    while expired < len(batch.records) and now_ms - batch.records[expired].arrival_ms > limit_ms:
-        expired += 1
-    if not expired:
+    expired_count = 0
+    while (
+        expired_count < len(batch.records)
+        and now_ms - batch.records[expired_count].arrival_ms > limit_ms
+    ):
+        expired_count += 1
+    if not expired_count:
         return Decision(todo=(batch,))
     if config.undocumented.age_takes_whole_batch:
-        expired = len(batch.records)
-    old = replace(batch, records=batch.records[:expired])
-    rest = replace(batch, records=batch.records[expired:])
+        expired_count = len(batch.records)
+    expired_batch = replace(batch, records=batch.records[:expired_count])
+    remainder = replace(batch, records=batch.records[expired_count:])
     return Decision(
-        given_up=GivenUp(old, "RecordAgeExceeded"), todo=(rest,) if rest.records else ()
+        given_up=GivenUp(expired_batch, "RecordAgeExceeded"),
+        todo=(remainder,) if remainder.records else (),
     )
 
 
@@ -311,7 +318,7 @@ def kinesis_event(
     region, source_arn = identity.stream_arn.split(":")[3], identity.source_arn
     entries = [
         {
-            "kinesis": _payload(record),
+            "kinesis": _build_payload(record),
             "eventSource": "aws:kinesis",
             "eventVersion": "1.0",
             "eventID": f"{shard_id}:{record.sequence_number}",
@@ -325,7 +332,7 @@ def kinesis_event(
     return {"Records": entries}
 
 
-def _payload(record: Record) -> dict[str, Any]:
+def _build_payload(record: Record) -> dict[str, Any]:
     payload = {
         "kinesisSchemaVersion": "1.0",
         "partitionKey": record.partition_key,
@@ -388,12 +395,12 @@ def with_payload(message: Mapping[str, Any], event: Mapping[str, Any]) -> dict[s
 
 def object_key(message: Mapping[str, Any], mapping_uuid: str, unique: uuid.UUID) -> str:
     """Returns the key under which an S3 destination stores ``message``."""
-    at = datetime.fromisoformat(message["timestamp"])
+    timestamp = datetime.fromisoformat(message["timestamp"])
     shard_id = message["KinesisBatchInfo"]["shardId"]
-    return f"aws/lambda/{mapping_uuid}/{shard_id}/{at:%Y/%m/%d/%Y-%m-%dT%H.%M.%S}-{unique}"
+    return f"aws/lambda/{mapping_uuid}/{shard_id}/{timestamp:%Y/%m/%d/%Y-%m-%dT%H.%M.%S}-{unique}"
 
 
 def timestamp(at_ms: float) -> str:
     """Formats a time as ISO 8601 in UTC, with milliseconds."""
-    at = datetime.fromtimestamp(at_ms / 1000.0, tz=UTC)
-    return at.strftime("%Y-%m-%dT%H:%M:%S.") + f"{at.microsecond // 1000:03d}Z"
+    timestamp = datetime.fromtimestamp(at_ms / 1000.0, tz=UTC)
+    return timestamp.strftime("%Y-%m-%dT%H:%M:%S.") + f"{timestamp.microsecond // 1000:03d}Z"

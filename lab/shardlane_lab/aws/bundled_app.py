@@ -9,8 +9,8 @@ _PACKAGE = Path(__file__).resolve().parents[1]
 
 def bundled_app() -> Path:
     """The copy of the app in the installed wheel, or the clone of an editable installation."""
-    packaged = _PACKAGE / "_app"
-    return packaged if packaged.is_dir() else _PACKAGE.parents[1]
+    packaged_app = _PACKAGE / "_app"
+    return packaged_app if packaged_app.is_dir() else _PACKAGE.parents[1]
 
 
 def is_measurement_app(folder: Path) -> bool:

@@ -31,25 +31,27 @@ def embedded_data(line: str) -> list[Datum]:
     return [
         Datum(directive["Namespace"], metric["Name"], where, value, float(head["Timestamp"]), unit)
         for directive in head.get("CloudWatchMetrics", [])
-        for where in _dimensions(directive, document)
+        for where in _read_dimensions(directive, document)
         for metric in directive.get("Metrics", [])
         for unit in (metric.get("Unit", "None"),)
-        for value in _values(document.get(metric["Name"]))
+        for value in _read_values(document.get(metric["Name"]))
     ]
 
 
-def _dimensions(directive: Mapping[str, Any], document: Mapping[str, Any]) -> Iterator[Dimensions]:
+def _read_dimensions(
+    directive: Mapping[str, Any], document: Mapping[str, Any]
+) -> Iterator[Dimensions]:
     """Yields each dimension set, which defines a separate metric. Incomplete sets are skipped."""
     for names in directive.get("Dimensions", [[]]):
         if all(isinstance(document.get(name), str) for name in names):
             yield dimensions(**{name: document[name] for name in names})
 
 
-def _values(value: Any) -> tuple[float, ...]:
-    listed = value if isinstance(value, list) else [value]
-    if not all(isinstance(each, int | float) and not isinstance(each, bool) for each in listed):
+def _read_values(value: Any) -> tuple[float, ...]:
+    items = value if isinstance(value, list) else [value]
+    if not all(isinstance(item, int | float) and not isinstance(item, bool) for item in items):
         return ()
-    return tuple(float(each) for each in listed)
+    return tuple(float(item) for item in items)
 
 
 KEPT_LINES = 50_000
@@ -136,10 +138,10 @@ class CloudWatchFeed:
             if function_name not in self._streams:
                 self._create(group, stream)
                 self._streams.add(function_name)
-            for chunk in _chunks(events):
+            for chunk in _iter_chunks(events):
                 self._logs.put_log_events(logGroupName=group, logStreamName=stream, logEvents=chunk)
         for namespace, entries in metric_data(data).items():
-            for chunk in _chunks(entries):
+            for chunk in _iter_chunks(entries):
                 self._cloudwatch.put_metric_data(Namespace=namespace, MetricData=chunk)
 
     def _create(self, group: str, stream: str) -> None:
@@ -155,9 +157,9 @@ class CloudWatchFeed:
                 continue
 
 
-def _chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
-    rest = iter(items)
-    while chunk := list(islice(rest, ITEMS_A_REQUEST)):
+def _iter_chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
+    iterator = iter(items)
+    while chunk := list(islice(iterator, ITEMS_A_REQUEST)):
         yield chunk
 
 
@@ -180,7 +182,7 @@ class QueueMetrics:
         """Reports to ``observer`` periodically until it is canceled."""
         while True:
             for queue in queues:
-                depth = await finish_in_thread(self._depth, queue)
+                depth = await finish_in_thread(self._read_depth, queue)
                 for datum in self.data(queue, depth, system_wall_ms()):
                     observer(datum)
             await asyncio.sleep(QUEUE_INTERVAL_S)
@@ -189,16 +191,16 @@ class QueueMetrics:
         if depth == 0:
             self._since_ms.pop(queue, None)
         since_ms = self._since_ms.setdefault(queue, now_ms) if depth else now_ms
-        named = ("AWS/SQS", "ApproximateNumberOfMessagesVisible", dimensions(QueueName=queue))
-        visible = Datum(*named, float(depth), now_ms)
+        metric_key = ("AWS/SQS", "ApproximateNumberOfMessagesVisible", dimensions(QueueName=queue))
+        visible = Datum(*metric_key, float(depth), now_ms)
         age_s = (now_ms - since_ms) / 1000
         oldest = replace(visible, name="ApproximateAgeOfOldestMessage", value=age_s, unit="Seconds")
         return visible, oldest
 
-    def _depth(self, queue: str) -> int:
+    def _read_depth(self, queue: str) -> int:
         try:
             url = self._sqs.get_queue_url(QueueName=queue)["QueueUrl"]
-            answer = self._sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[DEPTH])
+            response = self._sqs.get_queue_attributes(QueueUrl=url, AttributeNames=[DEPTH])
         except self._sqs.exceptions.QueueDoesNotExist:
             return 0  # The user has deleted the queue.
-        return int(answer["Attributes"][DEPTH])
+        return int(response["Attributes"][DEPTH])

@@ -24,26 +24,26 @@ def edited_source(assembly: Path, assets: Iterable[Path]) -> Path | None:
     It considers code other than tests, ``cdk.json``, and files named like one in ``assets``.
     """
     folders = (*assembly.resolve().parents, Path.cwd())
-    app = next((each for each in folders if (each / "cdk.json").is_file()), None)
+    app = next((folder for folder in folders if (folder / "cdk.json").is_file()), None)
     if app is None:
         return None
     synthesized_ns = (assembly / "manifest.json").stat().st_mtime_ns
-    deployed = {"cdk.json", *(path.name for asset in assets for path in asset_files(asset))}
-    for path in _files(app, assembly.resolve()):
+    deployed_names = {"cdk.json", *(path.name for asset in assets for path in asset_files(asset))}
+    for path in _list_files(app, assembly.resolve()):
         is_test = path.name.startswith("test_") or path.name == "conftest.py"
-        if not is_test and (path.name in deployed or path.suffix in _CODE_SUFFIXES):
+        if not is_test and (path.name in deployed_names or path.suffix in _CODE_SUFFIXES):
             with suppress(OSError):  # It is a broken link, or an editor has just replaced it.
                 if path.stat().st_mtime_ns > synthesized_ns:
                     return path
     return None
 
 
-def _files(app: Path, assembly: Path) -> Iterator[Path]:
+def _list_files(app: Path, assembly: Path) -> Iterator[Path]:
     for folder, subfolders, names in os.walk(app):
         if Path(folder) == assembly or (Path(folder) != app and _GENERATED_MARKERS & {*names}):
             subfolders.clear()
             continue
         subfolders[:] = sorted(
-            each for each in subfolders if each[0] != "." and each not in _GENERATED_FOLDERS
+            name for name in subfolders if name[0] != "." and name not in _GENERATED_FOLDERS
         )
         yield from (Path(folder, name) for name in sorted(names))

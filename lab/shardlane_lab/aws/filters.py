@@ -39,17 +39,17 @@ class Filters:
     """A mapping's filters. Raises ``FilterError`` for a pattern that the service would reject."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
-        self._patterns = [_parsed(pattern) for pattern in patterns]
-        self._reads_data = any("data" in _names(pattern) for pattern in self._patterns)
+        self._patterns = [_parse_pattern(pattern) for pattern in patterns]
+        self._reads_data = any("data" in _collect_names(pattern) for pattern in self._patterns)
 
     def keep(self, record: Record) -> bool:
         if not self._patterns:
             return True
-        view = _view(record, self._reads_data)
+        view = _build_view(record, self._reads_data)
         return any(_matches(pattern, view) for pattern in self._patterns)
 
 
-def _view(record: Record, with_data: bool) -> dict[str, Any]:
+def _build_view(record: Record, with_data: bool) -> dict[str, Any]:
     view: dict[str, Any] = {
         "kinesisSchemaVersion": "1.0",
         "sequenceNumber": record.sequence_number,
@@ -58,11 +58,11 @@ def _view(record: Record, with_data: bool) -> dict[str, Any]:
     if record.partition_key is not None:
         view["partitionKey"] = record.partition_key
     if with_data:
-        view["data"] = _data(record.data)
+        view["data"] = _decode_data(record.data)
     return view
 
 
-def _data(data: bytes) -> Any:
+def _decode_data(data: bytes) -> Any:
     try:
         return json.loads(data)
     except ValueError:
@@ -75,7 +75,7 @@ def _matches(pattern: Mapping[str, Any], value: Any) -> bool:
         return False
     for name, expected in pattern.items():
         if name == "$or":
-            if not any(_matches(each, value) for each in expected):
+            if not any(_matches(alternative, value) for alternative in expected):
                 return False
         elif not _member_matches(expected, value.get(name, _MISSING)):
             return False
@@ -88,12 +88,12 @@ def _member_matches(expected: Any, value: Any) -> bool:
     if isinstance(expected, Mapping):
         return _matches(expected, value)
     values = value if isinstance(value, list) else [value]
-    return any(_passes(rule, each) for rule in expected for each in values)
+    return any(_passes(rule, item) for rule in expected for item in values)
 
 
 def _passes(rule: Any, value: Any) -> bool:
     if not isinstance(rule, Mapping):
-        return value is not _MISSING and _same(rule, value)
+        return value is not _MISSING and _is_same(rule, value)
     name, argument = next(iter(rule.items()))
     if name == "exists":
         return (value is not _MISSING and not isinstance(value, Mapping)) is argument
@@ -104,10 +104,10 @@ def _passes(rule: Any, value: Any) -> bool:
 
 def _passes_named(name: str, argument: Any, value: Any) -> bool:
     if name == "anything-but":
-        return not any(_same(each, value) for each in _listed(argument))
+        return not any(_is_same(item, value) for item in _wrap_in_list(argument))
     if name == "numeric":
         pairs = zip(argument[::2], argument[1::2], strict=True)
-        return _is_number(value) and all(_COMPARISONS[sign](value, each) for sign, each in pairs)
+        return _is_number(value) and all(_COMPARISONS[sign](value, bound) for sign, bound in pairs)
     if not isinstance(value, str):
         return False
     if name == "equals-ignore-case":
@@ -116,7 +116,7 @@ def _passes_named(name: str, argument: Any, value: Any) -> bool:
     return bool(matches(argument))
 
 
-def _same(rule: Any, value: Any) -> bool:
+def _is_same(rule: Any, value: Any) -> bool:
     """Compares values as JSON does: 1 equals 1.0, but not true."""
     if isinstance(rule, bool) or isinstance(value, bool):
         return rule is value
@@ -127,18 +127,18 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _listed(value: Any) -> list[Any]:
+def _wrap_in_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def _parsed(text: str) -> dict[str, Any]:
+def _parse_pattern(text: str) -> dict[str, Any]:
     try:
         pattern = json.loads(text)
     except ValueError as error:
         raise FilterError(f"the filter pattern {text!r} is not JSON: {error}") from error
     if not isinstance(pattern, dict):
         raise FilterError(f"the filter pattern {text!r} is not an object")
-    unknown = sorted(_names(pattern) - {"data", *METADATA})
+    unknown = sorted(_collect_names(pattern) - {"data", *METADATA})
     if unknown:
         raise FilterError(
             f"the filter pattern {text!r} names {', '.join(unknown)}, "
@@ -149,24 +149,24 @@ def _parsed(text: str) -> dict[str, Any]:
     return pattern
 
 
-def _names(pattern: Mapping[str, Any]) -> set[str]:
+def _collect_names(pattern: Mapping[str, Any]) -> set[str]:
     """Returns the top-level fields that a pattern uses, including those under ``$or``."""
     names = set(pattern) - {"$or"}
-    return names.union(*(_names(each) for each in pattern.get("$or", ())))
+    return names.union(*(_collect_names(alternative) for alternative in pattern.get("$or", ())))
 
 
 def _check_data(pattern: Mapping[str, Any], text: str) -> None:
     if "data" in pattern and not isinstance(pattern["data"], dict):
         raise FilterError(f"the filter pattern {text!r}: data must be an object")
-    for each in pattern.get("$or", ()):
-        _check_data(each, text)
+    for alternative in pattern.get("$or", ()):
+        _check_data(alternative, text)
 
 
 def _check(pattern: Mapping[str, Any], text: str) -> None:
     for name, expected in pattern.items():
         if name == "$or":
-            for each in expected:
-                _check(each, text)
+            for alternative in expected:
+                _check(alternative, text)
         elif isinstance(expected, Mapping):
             _check(expected, text)
         elif isinstance(expected, list) and expected:
@@ -194,5 +194,5 @@ def _is_numeric(argument: Any) -> bool:
         isinstance(argument, list)
         and len(argument) in (2, 4)
         and all(sign in _COMPARISONS for sign in argument[::2])
-        and all(_is_number(each) for each in argument[1::2])
+        and all(_is_number(bound) for bound in argument[1::2])
     )

@@ -22,11 +22,11 @@ def find_function(template: Template, folder: Path, wanted: str) -> FunctionConf
     """
     with suppress(UnknownFunction):
         return template.function(wanted)
-    names = _names_by_path(folder)
+    names = _index_names_by_path(folder)
     matches = [path for path in names if f"/{path}".endswith(f"/{wanted}")]
     matches = matches or [path for path in names if f"/{wanted}/" in f"/{path}"]
     if not matches:
-        raise UnknownFunction(wanted, (each.name for each in template.functions))
+        raise UnknownFunction(wanted, (function.name for function in template.functions))
     if len(matches) > 1:
         raise LabError(
             f"the construct ID {wanted!r} matches {len(matches)} functions; "
@@ -42,7 +42,7 @@ def find_function(template: Template, folder: Path, wanted: str) -> FunctionConf
     return template.function(names[match])
 
 
-def _names_by_path(folder: Path) -> dict[str, str]:
+def _index_names_by_path(folder: Path) -> dict[str, str]:
     """Maps the construct path of each function to its local name, in template order."""
     paths = defaultdict[str, list[str]](list)
     for path, logical_id in construct_metadata(folder, "aws:cdk:logicalId"):
@@ -51,19 +51,19 @@ def _names_by_path(folder: Path) -> dict[str, str]:
     resolver, names = Resolver(stacks), {}
     for stack in stacks:
         for logical_id, resource in stack.resources.items():
-            if resource["Type"] == FUNCTION and (path := _path(paths, stack, logical_id)):
+            if resource["Type"] == FUNCTION and (path := _get_path(paths, stack, logical_id)):
                 with suppress(TemplateError):  # Such a function cannot be invoked by name either.
                     if resolver.exists(stack, logical_id):
                         names[path.removesuffix("/Resource")] = resolver.name(stack, logical_id)
     return names
 
 
-def _path(paths: defaultdict[str, list[str]], stack: Stack, logical_id: str) -> str:
+def _get_path(paths: defaultdict[str, list[str]], stack: Stack, logical_id: str) -> str:
     """Returns a resource's construct path, or an empty string if the assembly has none."""
     scope = stack.root_path
     if stack.parent is not None:
         # The resource of the nested stack A/B is A/B.NestedStack/B.NestedStackResource.
-        scope = _path(paths, *stack.parent).rpartition(".NestedStack/")[0]
+        scope = _get_path(paths, *stack.parent).rpartition(".NestedStack/")[0]
     # A longer path with the same logical ID belongs to a stack that is nested in this one.
     inside = (path for path in paths[logical_id] if path.startswith(f"{scope}/"))
     return min(inside, key=len, default="")

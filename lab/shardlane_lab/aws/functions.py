@@ -36,17 +36,17 @@ Fingerprint = frozenset[tuple[Path, int, int]]
 
 def fingerprint(folder: Path) -> Fingerprint:
     """Returns the path, modification time and size of each source file in ``folder``."""
-    found = set()
+    entries = set()
     for path in asset_files(folder):
         try:
             status = path.stat()
         except FileNotFoundError:  # An editor's temporary file has disappeared.
             continue
-        found.add((path, status.st_mtime_ns, status.st_size))
-    return frozenset(found)
+        entries.add((path, status.st_mtime_ns, status.st_size))
+    return frozenset(entries)
 
 
-def _tell(
+def _publish_metrics(
     observer: Observer | None, name: str, at_ms: float, result: InvokeResult | None = None
 ) -> None:
     """Publishes the metrics of an invocation, or of a throttled request if ``result`` is None.
@@ -105,7 +105,7 @@ class LocalFunction:
     async def start(self) -> None:
         """Starts one sandbox, so that the first invocation is warm. As on AWS, an error in loading
         the handler is reported by the first invocation."""
-        sandbox = self._new_sandbox()
+        sandbox = self._create_sandbox()
         self._busy.add(sandbox)
         try:
             await sandbox.start()
@@ -127,7 +127,7 @@ class LocalFunction:
 
         Raises ``InvocationRefused`` if the concurrency limit is reached or the event exceeds 6 MB.
         """
-        body = _body(event)
+        body = _encode_body(event)
         if self._code is not None:
             await self._reload_if_edited()
         begun_ms = system_wall_ms()
@@ -140,7 +140,7 @@ class LocalFunction:
             raise
         finally:
             await self._put_back(sandbox)
-        _tell(self._observer, self.config.name, begun_ms, result)
+        _publish_metrics(self._observer, self.config.name, begun_ms, result)
         return result
 
     async def _reload_if_edited(self) -> None:
@@ -153,23 +153,25 @@ class LocalFunction:
                 sandbox.stale = True
 
     def _check_concurrency(self, now_ms: float) -> None:
-        reserved = self.config.reserved_concurrency
-        if len(self._busy) < (ACCOUNT_CONCURRENCY if reserved is None else reserved):
+        limit = self.config.reserved_concurrency
+        if len(self._busy) < (ACCOUNT_CONCURRENCY if limit is None else limit):
             return
-        _tell(self._observer, self.config.name, now_ms)
+        _publish_metrics(self._observer, self.config.name, now_ms)
         raise InvocationRefused("TooManyRequestsException", "Rate Exceeded.")
 
     async def _take(self) -> Sandbox:
-        """Prefer the execution environment that was used last."""
-        while ended_while_idle := [each for each in self._idle if not each.usable]:
+        """Return a sandbox for an invocation, preferably the one that was used last."""
+        while ended_while_idle := [sandbox for sandbox in self._idle if not sandbox.usable]:
             self._idle.remove(ended_while_idle[0])
             await self._put_back(ended_while_idle[0])
-        free = [index for index, each in enumerate(self._idle) if not each.overrunning]
-        sandbox = self._idle.pop(free[-1]) if free else self._new_sandbox()
+        free_indexes = [
+            index for index, sandbox in enumerate(self._idle) if not sandbox.overrunning
+        ]
+        sandbox = self._idle.pop(free_indexes[-1]) if free_indexes else self._create_sandbox()
         self._busy.add(sandbox)
         return sandbox
 
-    def _new_sandbox(self, replaces: Sandbox | None = None) -> Sandbox:
+    def _create_sandbox(self, replaces: Sandbox | None = None) -> Sandbox:
         if replaces is None and (self.config.enforce_timeout or not self._temp_folders):
             self._temp_folders.append(Path(tempfile.mkdtemp(prefix="lambda-")))
         return Sandbox(
@@ -186,13 +188,15 @@ class LocalFunction:
         if sandbox.usable:
             self._idle.append(sandbox)
         else:
-            self._busy.add(sandbox)  # Stopping or reloading the function must still retire it.
+            self._busy.add(
+                sandbox
+            )  # Stopping or reloading the function must still retire this sandbox.
             try:
                 await sandbox.stop()
             finally:
                 self._busy.discard(sandbox)
             if self.config.enforce_timeout and not sandbox.stale:
-                self._idle.append(self._new_sandbox(replaces=sandbox))
+                self._idle.append(self._create_sandbox(replaces=sandbox))
         self._busy.discard(sandbox)
 
     def _log(self, line: str) -> None:
@@ -200,7 +204,7 @@ class LocalFunction:
             self._on_log(self.config.name, line)
 
 
-def _body(event: Mapping[str, Any]) -> bytes:
+def _encode_body(event: Mapping[str, Any]) -> bytes:
     body = json.dumps(event, separators=(",", ":")).encode()
     if len(body) > MAX_REQUEST_BYTES:
         raise InvocationRefused(
@@ -267,51 +271,51 @@ class InProcessFunction:
 
         Raises ``InvocationRefused`` if the function is throttled or the event exceeds 6 MB.
         """
-        body = _body(event)
+        body = _encode_body(event)
         begun_ms = self.wall_ms()
         if self.concurrency is not None and self._running >= self.concurrency:
-            _tell(self.observer, self.name, begun_ms)
+            _publish_metrics(self.observer, self.name, begun_ms)
             raise InvocationRefused("TooManyRequestsException", "Rate Exceeded.")
         self._running += 1
         try:
             result = await self._run(json.loads(body), begun_ms)
         finally:
             self._running -= 1
-        _tell(self.observer, self.name, begun_ms, result)
+        _publish_metrics(self.observer, self.name, begun_ms, result)
         return result
 
     async def _run(self, event: dict[str, Any], begun_ms: float) -> InvokeResult:
         request_id = str(uuid.uuid4())
-        context = self._context(request_id, begun_ms)
+        context = self._build_context(request_id, begun_ms)
         try:
             async with asyncio.timeout(self.timeout_s) as deadline:
-                returned = await self._call(event, context)
+                response = await self._call(event, context)
         except SystemExit as error:
             reason = f"Runtime exited with error: exit status {error.code or 0}"
             result = ended("Runtime.ExitError", reason, request_id)
         except Exception:
             # Any exception from the handler becomes the invocation's result.
-            result = _raised(request_id)
+            result = _build_failure(request_id)
             if deadline.expired():
                 reason = f"Task timed out after {self.timeout_s:.2f} seconds"
                 result = ended("Sandbox.Timedout", reason, request_id)
         else:
-            result = _answered(returned)
+            result = _build_success(response)
         duration_ms = self.wall_ms() - begun_ms
         return replace(result, request_id=request_id, duration_ms=duration_ms)
 
     async def _call(self, event: dict[str, Any], context: Context) -> Any:
         leave_lambda_runtime()
         # Run the handler first, so that its effects remain if the invocation then times out.
-        returned = self.handler(event, context)
-        if inspect.isawaitable(returned):
-            returned = await returned
+        response = self.handler(event, context)
+        if inspect.isawaitable(response):
+            response = await response
         duration_s = self.duration_s(event) if callable(self.duration_s) else self.duration_s
         if duration_s:
             await asyncio.sleep(duration_s)
-        return returned
+        return response
 
-    def _context(self, request_id: str, begun_ms: float) -> Context:
+    def _build_context(self, request_id: str, begun_ms: float) -> Context:
         return Context(
             aws_request_id=request_id,
             function_name=self.name,
@@ -323,15 +327,15 @@ class InProcessFunction:
         )
 
 
-def _answered(returned: Any) -> InvokeResult:
+def _build_success(response: Any) -> InvokeResult:
     try:
-        return InvokeResult(payload=json.loads(json.dumps(returned)))
+        return InvokeResult(payload=json.loads(json.dumps(response)))
     except (TypeError, ValueError) as error:
         message = f"Unable to marshal response: {error}"
         return failure({"errorType": "Runtime.MarshalError", "errorMessage": message})
 
 
-def _raised(request_id: str) -> InvokeResult:
+def _build_failure(request_id: str) -> InvokeResult:
     """Returns the failure result for the exception that is being handled."""
     kind, error, trace = sys.exc_info()
     assert kind is not None

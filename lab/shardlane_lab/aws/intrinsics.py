@@ -110,9 +110,11 @@ class Resolver:
         ``TemplateError`` with the name of the resource.
         """
         properties = stack.resources[logical_id].get("Properties", {})
-        given = [each for each in properties.items() if only is None or each[0] in only]
+        items = [item for item in properties.items() if only is None or item[0] in only]
         try:
-            resolved = self.resolve(stack, {k: v for k, v in given if not k.endswith("Actions")})
+            resolved = self.resolve(
+                stack, {key: value for key, value in items if not key.endswith("Actions")}
+            )
         except TemplateError as error:
             raise TemplateError(f"{stack.name}/{logical_id}: {error}") from error
         assert isinstance(resolved, dict)
@@ -123,31 +125,33 @@ class Resolver:
         if stack.parent is not None and not self.exists(*stack.parent):
             return False
         condition = stack.resources[logical_id].get("Condition")
-        return condition is None or self._condition(stack, condition)
+        return condition is None or self._evaluate_condition(stack, condition)
 
     def name(self, stack: Stack, logical_id: str) -> str:
         """Returns the resource's name. Unlike in CloudFormation, a generated name has no random
         suffix."""
-        kind, properties = self._resource(stack, logical_id)
+        kind, properties = self._get_resource(stack, logical_id)
         try:
-            chosen = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
+            explicit_name = self.resolve(stack, properties.get(_TYPES.get(kind, ("",))[0]))
         except TemplateError:
             if kind not in (SECRET, SSM_PARAMETER):
                 raise
-            chosen = None  # The resource is skipped, but a function that refers to it still runs.
-        made = f"{stack.name}-{logical_id}"
+            explicit_name = (
+                None  # The resource is skipped, but a function that refers to it still runs.
+            )
+        generated_name = f"{stack.name}-{logical_id}"
         if kind == SECRET:  # The CDK's secret_name expects one hyphen in a generated name.
-            made = f"{stack.name.replace('-', '')}-{logical_id}"
+            generated_name = f"{stack.name.replace('-', '')}-{logical_id}"
         if kind in _FIFO_PROPERTIES:
             is_fifo = self.resolve(stack, properties.get(_FIFO_PROPERTIES[kind]))
-            made += ".fifo" * (format_parameter(is_fifo) == "true")
-        made = made[-_MAX_NAME_LENGTHS.get(kind, len(made)) :]
+            generated_name += ".fifo" * (format_parameter(is_fifo) == "true")
+        generated_name = generated_name[-_MAX_NAME_LENGTHS.get(kind, len(generated_name)) :]
         if kind == "AWS::S3::Bucket":
-            made = made.lstrip("-").lower()
-        return str(chosen or made)
+            generated_name = generated_name.lstrip("-").lower()
+        return str(explicit_name or generated_name)
 
     def arn(self, stack: Stack, logical_id: str) -> str:
-        kind, properties = self._resource(stack, logical_id)
+        kind, properties = self._get_resource(stack, logical_id)
         name = self.name(stack, logical_id)
         return _TYPES[kind][1].format(
             at=f"{self.region}:{self.account}",
@@ -165,10 +169,12 @@ class Resolver:
         """Returns the entries of an object, which can be conditional, without resolving them."""
         match value:
             case {"Fn::If": [condition, then, otherwise]}:
-                return self.entries(stack, then if self._condition(stack, condition) else otherwise)
+                return self.entries(
+                    stack, then if self._evaluate_condition(stack, condition) else otherwise
+                )
         return (self.resolve(stack, value) if _is_intrinsic(value) else value) or {}
 
-    def _resource(self, stack: Stack, logical_id: str) -> tuple[str, Mapping[str, Any]]:
+    def _get_resource(self, stack: Stack, logical_id: str) -> tuple[str, Mapping[str, Any]]:
         resource = stack.resources.get(logical_id)
         if resource is None:
             raise TemplateError(f"{logical_id!r} is not a resource of the stack {stack.name}")
@@ -188,19 +194,19 @@ class Resolver:
     def _call(self, stack: Stack, name: str, argument: Any) -> Any:
         match name:
             case "Ref":
-                return self._ref(stack, argument)
+                return self._resolve_ref(stack, argument)
             case "Fn::GetAtt":
                 parts = argument.split(".", 1) if isinstance(argument, str) else argument
                 return self._get_att(stack, *parts)
             case "Fn::ImportValue":
                 return self._import_value(self._resolve(stack, argument))
             case "Fn::GetStackOutput":
-                return self._stack_output(stack, argument)
+                return self._resolve_stack_output(stack, argument)
             case "Fn::Join":
                 separator, values = argument
                 return str(separator).join(str(item) for item in self._resolve(stack, values))
             case "Fn::Sub":
-                return self._sub(stack, argument)
+                return self._resolve_sub(stack, argument)
             case "Fn::Select":
                 index, values = self._resolve(stack, argument)
                 if not 0 <= int(index) < len(values):
@@ -216,11 +222,11 @@ class Resolver:
             case "Fn::If":
                 condition, then, otherwise = argument
                 return self._resolve(
-                    stack, then if self._condition(stack, condition) else otherwise
+                    stack, then if self._evaluate_condition(stack, condition) else otherwise
                 )
         raise TemplateError(f"the intrinsic function {name} is not supported locally")
 
-    def _ref(self, stack: Stack, name: str) -> Any:
+    def _resolve_ref(self, stack: Stack, name: str) -> Any:
         pseudo = {
             "AWS::Region": self.region,
             "AWS::AccountId": self.account,
@@ -234,14 +240,14 @@ class Resolver:
         if name in pseudo:
             return pseudo[name]
         if name in stack.template.get("Parameters", {}):
-            return self._parameter(stack, name)
-        kind, properties = self._resource(stack, name)
+            return self._resolve_parameter(stack, name)
+        kind, properties = self._get_resource(stack, name)
         if kind in ("AWS::Lambda::Alias", "AWS::Lambda::Version"):
             function = function_name_of(self.resolve(stack, properties["FunctionName"]))
             qualifier = self.resolve(stack, properties.get("Name", "1"))
             return f"{function_arn(function, self.region, self.account)}:{qualifier}"
         if kind == "AWS::SQS::Queue":
-            return self._queue_url(stack, name)
+            return self._build_queue_url(stack, name)
         if kind == SECRET_ATTACHMENT:
             with suppress(TemplateError):  # The secret can belong to another app.
                 return self.resolve(stack, properties.get("SecretId"))
@@ -249,20 +255,20 @@ class Resolver:
             return str(uuid.uuid5(uuid.NAMESPACE_OID, f"{stack.name}/{name}"))
         return self.arn(stack, name) if kind in _REF_IS_ARN else self.name(stack, name)
 
-    def _parameter(self, stack: Stack, name: str) -> Any:
+    def _resolve_parameter(self, stack: Stack, name: str) -> Any:
         """Returns the value that the parent stack passes, or else the default."""
-        declared, value = stack.template["Parameters"][name], None
+        declaration, value = stack.template["Parameters"][name], None
         if stack.parent is not None:
             parent, logical_id = stack.parent
-            _, properties = self._resource(parent, logical_id)
+            _, properties = self._get_resource(parent, logical_id)
             value = self.resolve(parent, properties.get("Parameters", {}).get(name))
-        if value is None and (value := declared.get("Default")) is None:
+        if value is None and (value := declaration.get("Default")) is None:
             raise TemplateError(f"the parameter {name!r} has no default")
-        if "List" in declared.get("Type", "") and isinstance(value, str):
-            return [each.strip() for each in value.split(",")]
+        if "List" in declaration.get("Type", "") and isinstance(value, str):
+            return [item.strip() for item in value.split(",")]
         return value
 
-    def _output(self, parent: Stack, logical_id: str, name: str) -> Any:
+    def _resolve_output(self, parent: Stack, logical_id: str, name: str) -> Any:
         for stack in self._stacks:
             if stack.parent and stack.parent[0] is parent and stack.parent[1] == logical_id:
                 if name not in (outputs := stack.template.get("Outputs", {})):
@@ -270,16 +276,16 @@ class Resolver:
                 return self._resolve(stack, outputs[name]["Value"])
         raise TemplateError(f"the output {name!r} belongs to a nested stack that is not loaded")
 
-    def _queue_url(self, stack: Stack, logical_id: str) -> str:
+    def _build_queue_url(self, stack: Stack, logical_id: str) -> str:
         """Returns a URL under ``localhost``, so that a client without an endpoint cannot reach
         AWS."""
         name = self.name(stack, logical_id)
         return f"http://sqs.{self.region}.localhost/{self.account}/{name}"
 
     def _get_att(self, stack: Stack, logical_id: str, name: str) -> Any:
-        kind, properties = self._resource(stack, logical_id)
+        kind, properties = self._get_resource(stack, logical_id)
         if kind == NESTED_STACK and name.startswith("Outputs."):
-            return self._output(stack, logical_id, name.removeprefix("Outputs."))
+            return self._resolve_output(stack, logical_id, name.removeprefix("Outputs."))
         if name in ("Arn", "ConsumerARN", "TopicArn") and kind in _TYPES:
             return self.arn(stack, logical_id)
         if name == _TYPES.get(kind, ("",))[0]:
@@ -291,7 +297,7 @@ class Resolver:
         if (kind, name) == ("AWS::Lambda::Version", "Version"):
             return "1"
         if (kind, name) == ("AWS::SQS::Queue", "QueueUrl"):
-            return self._queue_url(stack, logical_id)
+            return self._build_queue_url(stack, logical_id)
         if (kind, name) == ("AWS::Kinesis::StreamConsumer", "StreamARN"):
             return str(self.resolve(stack, properties["StreamARN"]))
         raise TemplateError(
@@ -306,23 +312,24 @@ class Resolver:
             )
         return self._resolve(*self._exports[name])
 
-    def _stack_output(self, consumer: Stack, argument: Mapping[str, Any]) -> Any:
-        """Ignores ``Region`` and ``RoleArn``, because all stacks share the local account."""
+    def _resolve_stack_output(self, consumer: Stack, argument: Mapping[str, Any]) -> Any:
+        """Returns an output of another stack. ``Region`` and ``RoleArn`` are ignored, because all
+        stacks share the local account."""
         name, output = (
-            self.resolve(consumer, argument.get(x)) for x in ("StackName", "OutputName")
+            self.resolve(consumer, argument.get(key)) for key in ("StackName", "OutputName")
         )
-        producers = [each for each in self._stacks if each.name == name]
+        producers = [stack for stack in self._stacks if stack.name == name]
         for stack in producers:
             if output in (outputs := stack.template.get("Outputs", {})):
                 return self._resolve(stack, outputs[output]["Value"])
         problem = "has no such output" if producers else "is not part of the app"
         raise TemplateError(f"Fn::GetStackOutput of {output!r}: the stack {name!r} {problem}")
 
-    def _sub(self, stack: Stack, argument: Any) -> str:
+    def _resolve_sub(self, stack: Stack, argument: Any) -> str:
         text, extra = argument if isinstance(argument, list) else (argument, {})
         variables = self._resolve(stack, extra)
 
-        def replaced(match: re.Match[str]) -> str:
+        def substitute(match: re.Match[str]) -> str:
             literal, name = match.groups()
             if literal:
                 return f"${{{name}}}"
@@ -330,9 +337,9 @@ class Resolver:
                 return str(variables[name])
             return str(self._call(stack, "Fn::GetAtt" if "." in name else "Ref", name))
 
-        return _VARIABLE.sub(replaced, text)
+        return _VARIABLE.sub(substitute, text)
 
-    def _condition(self, stack: Stack, name: str) -> bool:
+    def _evaluate_condition(self, stack: Stack, name: str) -> bool:
         conditions = stack.template.get("Conditions", {})
         if name not in conditions:
             raise TemplateError(f"the condition {name!r} is not defined")
@@ -342,7 +349,7 @@ class Resolver:
         name, argument = next(iter(test.items()))
         match name:
             case "Condition":
-                return self._condition(stack, argument)
+                return self._evaluate_condition(stack, argument)
             case "Fn::Equals":
                 left, right = self._resolve(stack, argument)
                 return format_parameter(left) == format_parameter(right)
@@ -361,12 +368,12 @@ def _is_intrinsic(value: Any) -> bool:
 
 
 def _find_in_map(stack: Stack, keys: Sequence[Any]) -> Any:
-    found = stack.template.get("Mappings", {})
+    entry = stack.template.get("Mappings", {})
     for key in keys:
-        if key not in found:
+        if key not in entry:
             raise TemplateError(f"Fn::FindInMap finds no entry for {keys}")
-        found = found[key]
-    return found
+        entry = entry[key]
+    return entry
 
 
 def function_name_of(arn_or_name: str) -> str:

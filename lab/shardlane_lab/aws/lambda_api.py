@@ -156,43 +156,43 @@ class LambdaApi:
 
     async def _list_mappings(self, _: str, query: _Query, body: Any) -> _Answer:
         arn, name = query.get("EventSourceArn"), query.get("FunctionName")
-        found = [
-            each.shape()
-            for _, each in sorted(self.mappings.items())
-            if arn in (None, each.identity.source_arn)
-            and (name is None or each.spec.function == _plain(name))
+        descriptions = [
+            mapping.shape()
+            for _, mapping in sorted(self.mappings.items())
+            if arn in (None, mapping.identity.source_arn)
+            and (name is None or mapping.spec.function == _parse_function_name(name))
         ]
-        start, size = _page(query)
-        answer: dict[str, Any] = {"EventSourceMappings": found[start : start + size]}
-        if start + size < len(found):
-            answer["NextMarker"] = str(start + size)
-        return 200, answer, {}
+        start, size = _read_page(query)
+        response: dict[str, Any] = {"EventSourceMappings": descriptions[start : start + size]}
+        if start + size < len(descriptions):
+            response["NextMarker"] = str(start + size)
+        return 200, response, {}
 
     async def _get_mapping(self, uuid: str, query: _Query, body: Any) -> _Answer:
-        return 200, self._mapped(uuid).shape(), {}
+        return 200, self._find_mapping(uuid).shape(), {}
 
     async def _create_mapping(self, _: str, query: _Query, body: Any) -> _Answer:
-        arn, name = body.get("EventSourceArn"), _plain(body.get("FunctionName", ""))
+        arn, name = body.get("EventSourceArn"), _parse_function_name(body.get("FunctionName", ""))
         self._check(arn, name, body)
-        for each in self.mappings.values():
-            if (each.identity.source_arn, each.spec.function) == (arn, name):
+        for existing in self.mappings.values():
+            if (existing.identity.source_arn, existing.spec.function) == (arn, name):
                 raise _Refusal(
                     "ResourceConflictException",
                     f'The event source arn (" {arn} ") and function (" {name} ") provided mapping '
                     "already exists. Please update or delete the existing mapping with UUID "
-                    f"{each.spec.uuid}",
+                    f"{existing.spec.uuid}",
                 )
         stream, consumer = source_of(arn)
-        made = MappingSpec(
+        new_spec = MappingSpec(
             logical_id=name,
             uuid=str(uuid.uuid4()),
             function=name,
             stream=stream,
             consumer=consumer,
-            **_parameters(body),
+            **_read_parameters(body),
         )
-        await self._owner.run_mapping(made)
-        return 202, self._mapped(made.uuid).shape("Creating"), {}
+        await self._owner.run_mapping(new_spec)
+        return 202, self._find_mapping(new_spec.uuid).shape("Creating"), {}
 
     def _check(self, arn: str | None, name: str, body: Mapping[str, Any]) -> None:
         """Validates a new mapping in the same order and with the same messages as the service."""
@@ -200,8 +200,8 @@ class LambdaApi:
         if not arn:
             raise _Refusal(invalid, "Unrecognized event source.")
         if ":kinesis:" not in arn and "OnSuccess" in body.get("DestinationConfig", {}):
-            what = "Unsupported DestinationConfig parameter for given event source mapping type."
-            raise _Refusal(invalid, what)
+            message = "Unsupported DestinationConfig parameter for given event source mapping type."
+            raise _Refusal(invalid, message)
         if name not in self._functions:
             raise _Refusal(invalid, "Function does not exist")
         position = body.get("StartingPosition")
@@ -219,26 +219,27 @@ class LambdaApi:
             raise _Refusal(invalid, f"Stream not found: {arn}")
 
     async def _update_mapping(self, uuid: str, query: _Query, body: Any) -> _Answer:
-        mapped = self._mapped(uuid)
-        now = mapped.shape()
-        kept = {
-            name: now[name] for name in (*mapped.spec.config.as_properties(), "DestinationConfig")
+        mapping = self._find_mapping(uuid)
+        now = mapping.shape()
+        kept_settings = {
+            name: now[name] for name in (*mapping.spec.config.as_properties(), "DestinationConfig")
         }
-        changed = replace(
-            mapped.spec, **_parameters({"Enabled": mapped.spec.enabled, **kept, **body})
+        new_spec = replace(
+            mapping.spec,
+            **_read_parameters({"Enabled": mapping.spec.enabled, **kept_settings, **body}),
         )
-        await self._owner.run_mapping(changed)
+        await self._owner.run_mapping(new_spec)
         states = {(True, False): "Disabling", (False, True): "Enabling"}
-        state = states.get((mapped.spec.enabled, changed.enabled), "Updating")
-        return 202, self._mapped(uuid).shape(state), {}
+        state = states.get((mapping.spec.enabled, new_spec.enabled), "Updating")
+        return 202, self._find_mapping(uuid).shape(state), {}
 
     async def _delete_mapping(self, uuid: str, query: _Query, body: Any) -> _Answer:
-        shape = self._mapped(uuid).shape("Deleting")
+        shape = self._find_mapping(uuid).shape("Deleting")
         await self._owner.end_mapping(uuid)
         del self.mappings[uuid]
         return 202, shape, {}
 
-    def _mapped(self, uuid: str) -> Mapped:
+    def _find_mapping(self, uuid: str) -> Mapped:
         if uuid not in self.mappings:
             message = "The resource you requested does not exist."
             raise _Refusal("ResourceNotFoundException", message)
@@ -247,26 +248,26 @@ class LambdaApi:
     # --- functions ----------------------------------------------------------------------------
 
     async def _get_configuration(self, name: str, query: _Query, body: Any) -> _Answer:
-        return 200, _function_shape(self._function(name).config), {}
+        return 200, _describe_function(self._find_function(name).config), {}
 
     async def _get_concurrency(self, name: str, query: _Query, body: Any) -> _Answer:
-        reserved = self._function(name).config.reserved_concurrency
-        return 200, {} if reserved is None else {"ReservedConcurrentExecutions": reserved}, {}
+        concurrency = self._find_function(name).config.reserved_concurrency
+        return 200, {} if concurrency is None else {"ReservedConcurrentExecutions": concurrency}, {}
 
     async def _invoke(self, name: str, query: _Query, body: Any) -> _Answer:
-        result: InvokeResult = await self._function(name).invoke(body)
+        result: InvokeResult = await self._find_function(name).invoke(body)
         headers = {"X-Amz-Executed-Version": "$LATEST", "x-amzn-RequestId": result.request_id}
         if result.function_error is not None:
             headers["X-Amz-Function-Error"] = result.function_error
         return 200, result.error if result.failed else result.payload, headers
 
-    def _function(self, name: str) -> LocalFunction:
-        if _plain(name) not in self._functions:
+    def _find_function(self, name: str) -> LocalFunction:
+        if _parse_function_name(name) not in self._functions:
             raise _Refusal("ResourceNotFoundException", f"Function not found: {name}")
-        return self._functions[_plain(name)]
+        return self._functions[_parse_function_name(name)]
 
 
-def _parameters(body: Mapping[str, Any]) -> dict[str, Any]:
+def _read_parameters(body: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the ``MappingSpec`` fields that a request can set."""
     try:
         config = mapping_config(body)
@@ -279,13 +280,13 @@ def _parameters(body: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _plain(name: str) -> str:
+def _parse_function_name(name: str) -> str:
     """Extracts the function's name from a name, ARN or partial ARN. Qualifiers are ignored, because
     a local function has only one version."""
     return re.sub(r"^.*\bfunction:", "", name).split(":")[0]
 
 
-def _page(query: _Query) -> tuple[int, int]:
+def _read_page(query: _Query) -> tuple[int, int]:
     try:
         size = int(query.get("MaxItems", MOST_ITEMS))
         return int(query.get("Marker", 0)), max(1, min(MOST_ITEMS, size))
@@ -294,7 +295,7 @@ def _page(query: _Query) -> tuple[int, int]:
         raise _Refusal("InvalidParameterValueException", message) from error
 
 
-def _function_shape(config: FunctionConfig) -> dict[str, Any]:
+def _describe_function(config: FunctionConfig) -> dict[str, Any]:
     """Returns the GetFunctionConfiguration response."""
     return {
         "FunctionName": config.name,

@@ -42,13 +42,13 @@ def with_local_packages(function: FunctionConfig, assembly: Path) -> FunctionCon
     for _, text in construct_metadata(assembly, "shardlane:requirements"):
         layer = json.loads(text)
         if folders.pop((assembly / layer["asset_path"]).resolve(), None):
-            copy = _local_copy(layer)
+            copy = _get_local_copy(layer)
             _warn_of_other_versions(function, layer, copy)
             return replace(function, layer_folders=(*folders.values(), copy))
     return function
 
 
-def _local_copy(layer: Layer) -> Path:
+def _get_local_copy(layer: Layer) -> Path:
     """Returns a folder with the layout of a layer. pip runs only if that folder does not exist."""
     lines = [*pip_options(Path(layer["file"])), *layer["requirements"]]
     key = [layer["asset_hash"], lines, sys.implementation.cache_tag, sysconfig.get_platform()]
@@ -71,7 +71,7 @@ def _install(layer: Layer, lines: list[str], folder: Path) -> Path:
     for option, content in (("requirement", lines), ("constraint", limits)):
         (folder / option).write_text("\n".join(content), encoding="utf-8")
         command.append(f"--{option}={folder / option}")
-    done = subprocess.run(
+    result = subprocess.run(
         command,
         cwd=Path(layer["file"]).parent,
         capture_output=True,
@@ -79,11 +79,12 @@ def _install(layer: Layer, lines: list[str], folder: Path) -> Path:
         errors="replace",
         check=False,
     )
-    if done.returncode != 0:
+    if result.returncode != 0:
         raise LabError(
             f"pip could not install {layer['file']} for {local_runtime()} on {local_platform()}:\n"
-            f"{done.stderr.strip()}\nTo run the function locally, every package needs a wheel for "
-            "this machine. Try the function's version of Python, or another version of the package."
+            f"{result.stderr.strip()}\nTo run the function locally, every package needs a wheel "
+            "for this machine. Try the function's version of Python, or another version of the "
+            "package."
         )
     return folder / "layer"
 

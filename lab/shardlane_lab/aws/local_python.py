@@ -30,15 +30,16 @@ def unloadable_modules(folders: Iterable[Path]) -> list[str]:
     for folder in folders:
         for path in asset_files(folder):
             name = path.relative_to(folder).as_posix()
-            if found := _EXTENSION.fullmatch(name):
+            if match := _EXTENSION.fullmatch(name):
                 # The name of an abi3 module does not include its platform.
-                builds[found[1]][name] = found[2] in EXTENSION_SUFFIXES and (
-                    found[2] != ".abi3.so" or _machine(path) == _machine(Path(sys.executable))
+                builds[match[1]][name] = match[2] in EXTENSION_SUFFIXES and (
+                    match[2] != ".abi3.so"
+                    or _read_machine(path) == _read_machine(Path(sys.executable))
                 )
     return sorted(min(files) for files in builds.values() if not any(files.values()))
 
 
-def _machine(binary: Path) -> bytes | None:
+def _read_machine(binary: Path) -> bytes | None:
     """Returns the architecture in the ELF header of a Linux binary, or ``None`` for other files."""
     with binary.open("rb") as file:
         header = file.read(20)

@@ -149,9 +149,9 @@ class EventSourceMapping:
         if self.config.starting_position == "LATEST" and not self.checkpoints.shards:
             # A first start at LATEST skips the shards that are already closed.
             self._finished = {
-                each["ShardId"]
-                for each in shards
-                if "EndingSequenceNumber" in each["SequenceNumberRange"]
+                shard["ShardId"]
+                for shard in shards
+                if "EndingSequenceNumber" in shard["SequenceNumberRange"]
             }
         async with asyncio.TaskGroup() as group:
             for reader in self._start(group, shards):
@@ -164,27 +164,27 @@ class EventSourceMapping:
         request = {"StreamARN": self.identity.stream_arn}
         shards: list[dict[str, Any]] = []
         while True:
-            answer = await self._source.call("ListShards", request)
-            shards += answer["Shards"]
-            if "NextToken" not in answer:
+            response = await self._source.call("ListShards", request)
+            shards += response["Shards"]
+            if "NextToken" not in response:
                 return shards
-            request = {"NextToken": answer["NextToken"]}
+            request = {"NextToken": response["NextToken"]}
 
     def _start(
         self, group: asyncio.TaskGroup, shards: Sequence[Mapping[str, Any]]
     ) -> list[Poller | Subscriber]:
         """Starts every shard whose parents have finished or expired, which keeps a key's records in
         order across a split or a merge."""
-        known = self.checkpoints.shards.items()
-        self._finished |= {shard_id for shard_id, at in known if at is SHARD_END}
-        unfinished = {each["ShardId"] for each in shards} - self._finished
+        checkpoints = self.checkpoints.shards.items()
+        self._finished |= {shard_id for shard_id, position in checkpoints if position is SHARD_END}
+        unfinished = {shard["ShardId"] for shard in shards} - self._finished
         readers = []
-        for each in shards:
-            shard_id, parents = each["ShardId"], _parents(each)
+        for description in shards:
+            shard_id, parents = description["ShardId"], _list_parents(description)
             if shard_id not in unfinished - self._running or unfinished.intersection(parents):
                 continue
             self._running.add(shard_id)
-            start = again = self._position(shard_id, parents)
+            start = again = self._get_position(shard_id, parents)
             if start["Type"] == "LATEST":
                 # If the first iterator expires without a record, reading restarts from this time.
                 again = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
@@ -196,13 +196,13 @@ class EventSourceMapping:
             group.create_task(self._read_shard(group, shard, reader, start))
         return readers
 
-    def _position(self, shard_id: str, parents: Sequence[str]) -> Position:
+    def _get_position(self, shard_id: str, parents: Sequence[str]) -> Position:
         """Returns where to start reading a shard. The child of a shard that this mapping has read
         starts at TRIM_HORIZON, so that records written before its discovery are not skipped."""
-        known = self.checkpoints.shards
-        if shard_id in known:
-            return known[shard_id]
-        if any(parent in known for parent in parents):
+        checkpoints = self.checkpoints.shards
+        if shard_id in checkpoints:
+            return checkpoints[shard_id]
+        if any(parent in checkpoints for parent in parents):
             return {"Type": "TRIM_HORIZON"}
         if self.config.starting_position == "AT_TIMESTAMP":
             return {"Type": "AT_TIMESTAMP", "Timestamp": self.config.starting_timestamp_s}
@@ -218,8 +218,8 @@ class EventSourceMapping:
         """Processes a shard until it has ended and is settled, and then starts its children."""
         async with asyncio.TaskGroup() as group:
             group.create_task(reader.read(start))
-            for each in shard.slices:
-                group.create_task(each.run())
+            for shard_slice in shard.slices:
+                group.create_task(shard_slice.run())
         self.checkpoints.save(shard.shard_id, SHARD_END)
         self._running.discard(shard.shard_id)
         self._start(mapping, await self._list_shards())
@@ -239,7 +239,7 @@ class EventSourceMapping:
             self.observer(Datum("AWS/Lambda", name, dimensions(**where), float(value), at_ms, unit))
 
 
-def _parents(shard: Mapping[str, Any]) -> list[str]:
+def _list_parents(shard: Mapping[str, Any]) -> list[str]:
     return [shard[name] for name in ("ParentShardId", "AdjacentParentShardId") if shard.get(name)]
 
 
@@ -279,26 +279,26 @@ class ShardBacklog:
     def _place(self, records: Sequence[Record], now_s: float) -> int:
         """Assigns each record to its slice, or settles it if it is filtered out. Returns the number
         that were filtered out."""
-        dropped, chosen, keep = 0, self.slices[0], self._mapping.filters.keep
+        dropped_count, target_slice, keep = 0, self.slices[0], self._mapping.filters.keep
         for record in records:
             checkpoint = None if record.has_later_parts else record.sequence_number
             self._watermark.register(record.index, checkpoint)
             if not keep(record):
                 self.settle((record,))
-                dropped += 1
+                dropped_count += 1
                 continue
             if len(self.slices) > 1:
                 # A record without a key can go to any slice.
-                of = record.partition_key or record.sequence_number
-                chosen = self.slices[slice_of(of, len(self.slices))]
-            chosen.gathering.add(record, now_s)
-            chosen.changed.set()
-        return dropped
+                key = record.partition_key or record.sequence_number
+                target_slice = self.slices[slice_of(key, len(self.slices))]
+            target_slice.gathering.add(record, now_s)
+            target_slice.changed.set()
+        return dropped_count
 
     def close(self) -> None:
         self.closed = True
-        for each in self.slices:
-            each.changed.set()
+        for shard_slice in self.slices:
+            shard_slice.changed.set()
 
     def settle(self, records: Sequence[Record]) -> None:
         """Lets the checkpoint pass records that were handled, filtered out or discarded."""
@@ -314,7 +314,9 @@ class ShardBacklog:
 
     async def wait_wanted(self) -> None:
         """Waits until the backlog has room and an idle slice can take more records."""
-        while self._crowded or all(each.busy or each.gathering.full for each in self.slices):
+        while self._crowded or all(
+            shard_slice.busy or shard_slice.gathering.full for shard_slice in self.slices
+        ):
             await self._wait_room()
 
     async def wait_room(self) -> None:
@@ -363,11 +365,11 @@ class Slice:
         while True:
             await self._wait_due()
             self.busy = True
-            if self._window_due_s() <= 0:
+            if self._get_window_due_s() <= 0:
                 await self._close_window()
             elif self.gathering.first is not None:
                 together = self._window.together if self._window else None
-                await self._work_off(self.gathering.take(_now_s(), together))
+                await self._work_off(self.gathering.take(_get_now_s(), together))
             elif self._shard.closed:
                 return
             self.busy = False
@@ -376,7 +378,7 @@ class Slice:
     async def _wait_due(self) -> None:
         """Waits until a batch is due, a window is over, or the shard has ended."""
         while not self._shard.closed:
-            wait_s = min(self.gathering.due_s() - _now_s(), self._window_due_s())
+            wait_s = min(self.gathering.due_s() - _get_now_s(), self._get_window_due_s())
             if wait_s <= 0:
                 return
             wait_s = max(wait_s, 1e-6)  # A shorter timeout may not advance a virtual clock.
@@ -387,7 +389,7 @@ class Slice:
             except TimeoutError:
                 continue
 
-    def _window_due_s(self) -> float:
+    def _get_window_due_s(self) -> float:
         """Returns the seconds until the open window is over. Zero or less means that it is over."""
         if self._window is None or self._window.start_ms is None:
             return float("inf")
@@ -411,9 +413,9 @@ class Slice:
 
     async def _attempt(self, batch: Batch) -> Decision:
         mapping = self._mapping
-        checked = before_invoke(batch, mapping.wall_ms(), mapping.retention_ms, self._config)
-        if checked.given_up is not None:
-            return checked
+        precheck = before_invoke(batch, mapping.wall_ms(), mapping.retention_ms, self._config)
+        if precheck.given_up is not None:
+            return precheck
         if mapping.timing.before_invoke_s and not mapping.identity.consumer_arn:
             await asyncio.sleep(mapping.timing.before_invoke_s)
         # The Developer Guide specifies the last record's age, but the published values match the
@@ -425,9 +427,9 @@ class Slice:
         if self._window is not None:
             self._window.enter(batch.records[0])
         try:
-            result = await mapping.invoke(self._event(batch.records))
+            result = await mapping.invoke(self._build_event(batch.records))
         except InvocationRefused as refusal:
-            return self._refused(batch, refusal)
+            return self._handle_refusal(batch, refusal)
         self._refusals = 0
         self._last = result
         numbers = [record.sequence_number for record in batch.records]
@@ -437,7 +439,7 @@ class Slice:
             await self._carry(self._window, result.payload["state"])
         return after_invoke(replace(batch, invokes=batch.invokes + 1), handled, self._config)
 
-    def _refused(self, batch: Batch, refusal: InvocationRefused) -> Decision:
+    def _handle_refusal(self, batch: Batch, refusal: InvocationRefused) -> Decision:
         """Handles a rejected invocation. It uses no retry, because the function did not run."""
         self._mapping.count("FailedInvokeEventCount", len(batch.records))
         if refusal.code == "RequestEntityTooLargeException":
@@ -446,15 +448,15 @@ class Slice:
         pause_s = self._config.undocumented.pause_s(self._refusals - 1)
         return Decision(todo=(batch,), pause_s=pause_s)
 
-    def _event(self, records: Sequence[Record]) -> dict[str, Any]:
+    def _build_event(self, records: Sequence[Record]) -> dict[str, Any]:
         event = kinesis_event(records, self._mapping.identity, self._shard.shard_id)
         if self._window is not None and self._window.start_ms is not None:
-            event |= self._members(self._window)
+            event |= self._build_members(self._window)
         return event
 
     # --- windows ------------------------------------------------------------------------------
 
-    def _members(self, window: Window, **ends: bool) -> dict[str, Any]:
+    def _build_members(self, window: Window, **ends: bool) -> dict[str, Any]:
         return window.members(self._shard.shard_id, self._mapping.identity.source_arn, **ends)
 
     async def _carry(self, window: Window, state: Mapping[str, Any]) -> None:
@@ -470,7 +472,7 @@ class Slice:
 
     async def _end_window(self, window: Window, **ends: bool) -> None:
         """Sends the invocation that ends a window, and retries it until it succeeds."""
-        event = {"Records": [], **self._members(window, **ends)}
+        event = {"Records": [], **self._build_members(window, **ends)}
         failures = 0
         while True:
             try:
@@ -489,22 +491,22 @@ class Slice:
         shard_id, now_ms = self._shard.shard_id, mapping.wall_ms()
         message = failure_message(given_up, mapping.identity, shard_id, now_ms, self._last)
         if self._config.on_failure == "s3":
-            message = with_payload(message, self._event(records))
-        delivered = False
+            message = with_payload(message, self._build_event(records))
+        is_delivered = False
         if mapping.destination is not None:
             try:
                 await mapping.destination(message)
-                delivered = True
+                is_delivered = True
             except Exception:
                 # As on AWS, a failed delivery is counted and processing continues.
                 log.exception("an on-failure message of %s was not delivered", shard_id)
                 mapping.count_for_function("DestinationDeliveryFailures", 1)
-        kind = "OnFailureDestinationDelivered" if delivered else "Dropped"
+        kind = "OnFailureDestinationDelivered" if is_delivered else "Dropped"
         mapping.count(f"{kind}EventCount", len(records))
         self._shard.settle(records)
 
 
-def _now_s() -> float:
+def _get_now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
@@ -519,18 +521,18 @@ async def create_stream(
     if shards is None:
         request = {"StreamName": name, "StreamModeDetails": {"StreamMode": "ON_DEMAND"}}
     await kinesis.call("CreateStream", request)
-    arn = await _active_stream(kinesis, name)
+    arn = await _wait_for_stream(kinesis, name)
     if retention_hours > 24:
         longer = {"StreamName": name, "RetentionPeriodHours": retention_hours}
         await kinesis.call("IncreaseStreamRetentionPeriod", longer)
-        await _active_stream(kinesis, name)
+        await _wait_for_stream(kinesis, name)
     return arn
 
 
-async def _active_stream(kinesis: InProcessKinesis, name: str) -> str:
+async def _wait_for_stream(kinesis: InProcessKinesis, name: str) -> str:
     while True:
-        answer = await kinesis.call("DescribeStreamSummary", {"StreamName": name})
-        summary = answer["StreamDescriptionSummary"]
+        response = await kinesis.call("DescribeStreamSummary", {"StreamName": name})
+        summary = response["StreamDescriptionSummary"]
         if summary["StreamStatus"] == "ACTIVE":
             return str(summary["StreamARN"])
         await asyncio.sleep(0.05)
@@ -541,7 +543,7 @@ async def register_consumer(kinesis: InProcessKinesis, stream_arn: str, name: st
     request = {"StreamARN": stream_arn, "ConsumerName": name}
     arn = (await kinesis.call("RegisterStreamConsumer", request))["Consumer"]["ConsumerARN"]
     while True:
-        answer = await kinesis.call("DescribeStreamConsumer", {"ConsumerARN": arn})
-        if answer["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
+        response = await kinesis.call("DescribeStreamConsumer", {"ConsumerARN": arn})
+        if response["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
             return str(arn)
         await asyncio.sleep(0.05)

@@ -129,7 +129,9 @@ class MappingConfig:
         if self.starting_timestamp_s is not None:
             shape["StartingPositionTimestamp"] = self.starting_timestamp_s
         if self.filters:
-            shape["FilterCriteria"] = {"Filters": [{"Pattern": each} for each in self.filters]}
+            shape["FilterCriteria"] = {
+                "Filters": [{"Pattern": pattern} for pattern in self.filters]
+            }
         if self.event_count_metrics:
             shape["MetricsConfig"] = {"Metrics": ["EventCount"]}
         return shape
@@ -157,9 +159,11 @@ def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
     if "StartingPosition" not in properties:
         raise MappingError("StartingPosition is missing; a Kinesis mapping requires it")
     types = properties.get("FunctionResponseTypes", [])
-    wrong = [each for each in types if each != "ReportBatchItemFailures"]
-    if wrong:
-        raise MappingError(f"FunctionResponseTypes must be ReportBatchItemFailures, got {wrong}")
+    unknown_types = [name for name in types if name != "ReportBatchItemFailures"]
+    if unknown_types:
+        raise MappingError(
+            f"FunctionResponseTypes must be ReportBatchItemFailures, got {unknown_types}"
+        )
     destination = on_failure(properties)
     kind = destination.split(":")[2] if destination else None
     if kind not in (None, "sqs", "sns", "s3"):
@@ -177,7 +181,7 @@ def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:
         starting_position=properties["StartingPosition"],
         starting_timestamp_s=properties.get("StartingPositionTimestamp"),
         report_batch_item_failures=bool(types),
-        filters=tuple(each["Pattern"] for each in filters),
+        filters=tuple(entry["Pattern"] for entry in filters),
         event_count_metrics="EventCount" in properties.get("MetricsConfig", {}).get("Metrics", []),
         on_failure=kind,  # type: ignore[arg-type]
     )

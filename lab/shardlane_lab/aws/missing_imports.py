@@ -28,7 +28,7 @@ RUNTIME_PACKAGES = frozenset(
 def missing_imports(function: FunctionConfig) -> dict[str, str]:
     """Maps each package that is not deployed with ``function`` to a ``file:line`` importing it."""
     roots = search_path(function)
-    vendored = _installed_files(function.code_folder)
+    vendored_files = _list_installed_files(function.code_folder)
     missing: dict[str, str] = {}
     seen: set[str] = set()
     pending = [(function.handler.rpartition(".")[0].replace("/", "."), "the handler setting")]
@@ -40,10 +40,10 @@ def missing_imports(function: FunctionConfig) -> dict[str, str]:
         seen.add(module)
         if module != package:
             pending.append((module.rpartition(".")[0], origin))
-        if source := _source(module, roots):
+        if source := _find_source(module, roots):
             root, file = source
-            is_library = root != function.code_folder or file in vendored
-            pending += _imported_modules(root, file, is_library=is_library)
+            is_library = root != function.code_folder or file in vendored_files
+            pending += _list_imported_modules(root, file, is_library=is_library)
         elif module == package and not any(_has_without_source(root, package) for root in roots):
             missing[package] = origin
     return dict(sorted(missing.items()))
@@ -52,12 +52,12 @@ def missing_imports(function: FunctionConfig) -> dict[str, str]:
 def packaged_powertools(function: FunctionConfig) -> str | None:
     """Returns the version of Powertools that the function's own copy of shardlane would import."""
     roots = search_path(function)
-    source = _source("aws_lambda_powertools.shared.version", roots)
-    if source is None or _source("shardlane", roots) is None:
+    source = _find_source("aws_lambda_powertools.shared.version", roots)
+    if source is None or _find_source("shardlane", roots) is None:
         return None
     text = Path(*source).read_text(encoding="utf-8", errors="replace")
-    found = re.search(r"VERSION = ['\"](\d+(?:\.\d+)+)", text)
-    return found[1] if found else None
+    match = re.search(r"VERSION = ['\"](\d+(?:\.\d+)+)", text)
+    return match[1] if match else None
 
 
 def search_path(function: FunctionConfig) -> list[Path]:
@@ -68,7 +68,7 @@ def search_path(function: FunctionConfig) -> list[Path]:
     return roots
 
 
-def _installed_files(folder: Path) -> set[str]:
+def _list_installed_files(folder: Path) -> set[str]:
     """The files that ``pip install --target`` put into ``folder``."""
     return {
         line.partition(",")[0]
@@ -77,7 +77,7 @@ def _installed_files(folder: Path) -> set[str]:
     }
 
 
-def _source(module: str, roots: Sequence[Path]) -> tuple[Path, str] | None:
+def _find_source(module: str, roots: Sequence[Path]) -> tuple[Path, str] | None:
     stem = module.replace(".", "/")
     for root in roots:
         for file in (f"{stem}/__init__.py", f"{stem}.py"):
@@ -92,12 +92,12 @@ def _has_without_source(root: Path, package: str) -> bool:
     return (root / package).is_dir() or any(compiled)
 
 
-def _imported_modules(root: Path, file: str, *, is_library: bool) -> Iterator[tuple[str, str]]:
+def _list_imported_modules(root: Path, file: str, *, is_library: bool) -> Iterator[tuple[str, str]]:
     try:
         tree = ast.parse((root / file).read_bytes())
     except (SyntaxError, ValueError):
         return  # The runtime reports this when it loads the module.
-    for node in tree.body if is_library else _required_nodes(tree):
+    for node in tree.body if is_library else _iter_required_nodes(tree):
         if isinstance(node, ast.Import):
             yield from ((alias.name, f"{file}:{node.lineno}") for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -107,18 +107,19 @@ def _imported_modules(root: Path, file: str, *, is_library: bool) -> Iterator[tu
                 yield ".".join(parts), f"{file}:{node.lineno}"
 
 
-def _required_nodes(node: ast.AST) -> Iterator[ast.AST]:
-    """Skips code that Lambda does not run and imports whose failure is handled."""
+def _iter_required_nodes(node: ast.AST) -> Iterator[ast.AST]:
+    """Yields the syntax nodes, except code that Lambda does not run and imports whose failure is
+    handled."""
     yield node
     children = list(ast.iter_child_nodes(node))
     if isinstance(node, ast.If) and _mentions(node.test, "TYPE_CHECKING", "__main__"):
         children = [*node.orelse]
     elif isinstance(node, ast.Try) and any(
-        _mentions(each.type, "ImportError", "ModuleNotFoundError") for each in node.handlers
+        _mentions(handler.type, "ImportError", "ModuleNotFoundError") for handler in node.handlers
     ):
         children = [*node.finalbody]
     for child in children:
-        yield from _required_nodes(child)
+        yield from _iter_required_nodes(child)
 
 
 def _mentions(expression: ast.expr | None, *names: str) -> bool:

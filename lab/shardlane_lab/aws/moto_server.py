@@ -63,7 +63,7 @@ class LockedApplication:
         environ["wsgi.input"] = io.BytesIO(body)
         environ["CONTENT_LENGTH"] = str(len(body))
         with self._lock:
-            return [_whole(self._application(environ, start_response))]
+            return [_read_whole(self._application(environ, start_response))]
 
 
 _NAMES = ", ".join(sorted(SERVICES.values()))
@@ -72,11 +72,11 @@ _NAMES = ", ".join(sorted(SERVICES.values()))
 def signed_for(environ: WSGIEnvironment) -> str | None:
     """Returns the service in the Authorization header, or ``None`` if there is no such header, as
     with a presigned S3 URL."""
-    found = _SIGNED_FOR.search(environ.get("HTTP_AUTHORIZATION", ""))
-    return found.group(1).lower() if found else None
+    match = _SIGNED_FOR.search(environ.get("HTTP_AUTHORIZATION", ""))
+    return match.group(1).lower() if match else None
 
 
-def _whole(chunks: Iterable[bytes]) -> bytes:
+def _read_whole(chunks: Iterable[bytes]) -> bytes:
     try:
         return b"".join(chunks)
     finally:
@@ -117,14 +117,14 @@ def main() -> None:
     try:
         server = make(int(sys.argv[1]))
     except (OSError, SystemExit) as error:
-        _say({"error": str(error)})
+        _print_message({"error": str(error)})
         sys.exit(1)
     end_with_parent()
-    _say({"port": server.port})
+    _print_message({"port": server.port})
     server.serve_forever()
 
 
-def _say(values: dict[str, object]) -> None:
+def _print_message(values: dict[str, object]) -> None:
     sys.stdout.write(json.dumps(values) + "\n")
     sys.stdout.flush()
 

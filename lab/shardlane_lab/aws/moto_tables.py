@@ -36,29 +36,29 @@ _Key = tuple[DynamoType, DynamoType | None]
 def install() -> None:
     """Patch moto in this process. Calling it again has no effect."""
     for owner, name, replacement in (
-        (DynamoDBBackend, "transact_write_items", _transaction),
+        (DynamoDBBackend, "transact_write_items", _run_transaction),
         (Table, "query", _query),
-        (ResponseSerializer, "get_value", _member),
-        (BaseBackend, "urls", property(_routes)),
+        (ResponseSerializer, "get_value", _get_member),
+        (BaseBackend, "urls", property(_build_routes)),
         (responses, "method_names_from_class", cache(utils.method_names_from_class)),
-        (Table, "__new__", staticmethod(_untracked)),
-        (Item, "__new__", staticmethod(_untracked)),
+        (Table, "__new__", staticmethod(_create_untracked)),
+        (Item, "__new__", staticmethod(_create_untracked)),
     ):
         setattr(owner, name, replacement)
 
 
-def _routes(backend: BaseBackend) -> Any:
+def _build_routes(backend: BaseBackend) -> Any:
     """Build a service's routes once. moto builds them for each request."""
     if type(backend) not in _ROUTES:
         _ROUTES[type(backend)] = moto_routes(backend)
     return _ROUTES[type(backend)]
 
 
-def _untracked(cls: type, *_args: Any, **_kwargs: Any) -> Any:
+def _create_untracked(cls: type, *_args: Any, **_kwargs: Any) -> Any:
     return object.__new__(cls)
 
 
-def _member(serializer: ResponseSerializer, value: Any, key: str, shape: Any) -> Any:
+def _get_member(serializer: ResponseSerializer, value: Any, key: str, shape: Any) -> Any:
     """Skip moto's search for other spellings of a value's type, which dominates large responses."""
     if key in _VALUE_TYPES and isinstance(value, dict):
         return value.get(key)
@@ -85,7 +85,9 @@ def _store(table: Table, key: _Key, item: Item | None) -> None:
         items[place] = item
 
 
-def _targets(backend: DynamoDBBackend, actions: list[dict[str, Any]]) -> list[tuple[Table, _Key]]:
+def _list_targets(
+    backend: DynamoDBBackend, actions: list[dict[str, Any]]
+) -> list[tuple[Table, _Key]]:
     targets = []
     for action in actions:
         # moto rejects an action without a valid table or key when it executes the transaction.
@@ -97,8 +99,8 @@ def _targets(backend: DynamoDBBackend, actions: list[dict[str, Any]]) -> list[tu
     return targets
 
 
-def _transaction(backend: DynamoDBBackend, transact_items: list[dict[str, Any]]) -> None:
-    targets = _targets(backend, transact_items)
+def _run_transaction(backend: DynamoDBBackend, transact_items: list[dict[str, Any]]) -> None:
+    targets = _list_targets(backend, transact_items)
     if any(table.stream_shard is not None for table, _ in targets):
         # A view shares the table's stream, so a failed transaction would leave stream records
         # behind. moto's backup of the whole table rolls them back.
@@ -119,11 +121,11 @@ def _query(table: Table, *args: Any, **kwargs: Any) -> Any:
     if request.get("index_name") or request.get("filter_kwargs") or not table.has_range_key:
         return moto_query(table, *args, **kwargs)
     view = _View(table)  # type: ignore[abstract]
-    view.items[request["hash_key"]] = {item.range_key: item for item in _page(table, request)}
+    view.items[request["hash_key"]] = {item.range_key: item for item in _read_page(table, request)}
     return moto_query(view, *args, **kwargs)
 
 
-def _page(table: Table, request: dict[str, Any]) -> list[Item]:
+def _read_page(table: Table, request: dict[str, Any]) -> list[Item]:
     """Return the items of the requested page and one more, which shows that a page follows."""
     backward = request["scan_index_forward"] is False
     partition = list(table.items.get(request["hash_key"], {}).values())
@@ -131,10 +133,14 @@ def _page(table: Table, request: dict[str, Any]) -> list[Item]:
     positions = sorted(items, reverse=backward)
     if start_key := request["exclusive_start_key"]:
         start = DynamoType(start_key[table.range_key_attr]).cast_value
-        positions = [each for each in positions if (each < start if backward else each > start)]
+        positions = [
+            position
+            for position in positions
+            if (position < start if backward else position > start)
+        ]
     comparison, operands = request["range_comparison"], request["range_objs"]
     from_first_match = dropwhile(
         lambda item: comparison and not item.range_key.compare(comparison, operands),
-        (items[each] for each in positions),
+        (items[position] for position in positions),
     )
     return list(islice(from_first_match, request["limit"] + 1 if request["limit"] else None))

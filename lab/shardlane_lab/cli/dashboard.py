@@ -66,7 +66,7 @@ def add_dashboard(commands: argparse._SubParsersAction[argparse.ArgumentParser])
 def execute_dashboard(given: argparse.Namespace) -> int:
     from shardlane_lab.dashboard import read_dashboard, write_dashboard
 
-    _validate(given)  # before synthesis, which takes seconds
+    _validate(given)  # Check the options before synthesis, which is slow.
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given)
@@ -74,7 +74,7 @@ def execute_dashboard(given: argparse.Namespace) -> int:
     out: Path = given.out or (given.run or Path("out")) / "dashboard.html"
 
     def render() -> None:
-        metrics, source = _metrics(given, assembly, dashboard.metrics)
+        metrics, source = _load_metrics(given, assembly, dashboard.metrics)
         write_dashboard(dashboard, metrics, out, source=source, refresh_s=given.every)
 
     render()
@@ -87,41 +87,41 @@ def execute_dashboard(given: argparse.Namespace) -> int:
     return 0
 
 
-def _validate(given: argparse.Namespace) -> None:
+def _validate(args: argparse.Namespace) -> None:
     from shardlane_lab.dashboard.metrics import MAX_MINUTES
     from shardlane_lab.experiment.record import RECORD
 
-    check_integer("--minutes", given.minutes, 1, MAX_MINUTES)
-    if given.every is not None:
-        check_number("--every", given.every, 1, 3600)
-        if given.up is None:
+    check_integer("--minutes", args.minutes, 1, MAX_MINUTES)
+    if args.every is not None:
+        check_number("--every", args.every, 1, 3600)
+        if args.up is None:
             raise LabError("--every requires --up")
-    if given.up is not None:
-        _endpoint(given.up)
-    if given.run is not None and not (given.run / RECORD).is_file():
-        raise LabError(f"{given.run} is not a run folder: {RECORD} is missing")
+    if args.up is not None:
+        _validate_endpoint(args.up)
+    if args.run is not None and not (args.run / RECORD).is_file():
+        raise LabError(f"{args.run} is not a run folder: {RECORD} is missing")
 
 
-def _metrics(
-    given: argparse.Namespace, assembly: Path, wanted: list[Metric]
+def _load_metrics(
+    args: argparse.Namespace, assembly: Path, wanted: list[Metric]
 ) -> tuple[Recorded, str]:
     """Returns the metrics and a phrase that names their source."""
     from shardlane_lab.dashboard import Recorded, run_metrics
 
-    if given.up is not None:
-        metrics = _local_metrics(_endpoint(given.up), wanted, given.minutes)
+    if args.up is not None:
+        metrics = _fetch_local_metrics(_validate_endpoint(args.up), wanted, args.minutes)
         return metrics, "with metrics from the local stack"
-    if given.run is None:
-        start_ms = (time.time() - given.minutes * 60) * 1000
-        return Recorded(rows=(), start_ms=start_ms, minutes=given.minutes), "without metrics"
+    if args.run is None:
+        start_ms = (time.time() - args.minutes * 60) * 1000
+        return Recorded(rows=(), start_ms=start_ms, minutes=args.minutes), "without metrics"
     try:
-        metrics = run_metrics(assembly, given.run, wanted)
+        metrics = run_metrics(assembly, args.run, wanted)
     except ValueError as error:
         raise LabError(str(error)) from error
-    return metrics, f"with metrics from the run {given.run.resolve().name}"
+    return metrics, f"with metrics from the run {args.run.resolve().name}"
 
 
-def _local_metrics(endpoint: str, wanted: list[Metric], minutes: int) -> Recorded:
+def _fetch_local_metrics(endpoint: str, metrics: list[Metric], minutes: int) -> Recorded:
     from botocore.exceptions import BotoCoreError, ClientError
 
     from shardlane_lab.aws.services import local_client
@@ -129,14 +129,14 @@ def _local_metrics(endpoint: str, wanted: list[Metric], minutes: int) -> Recorde
 
     client = partial(local_client, endpoint=endpoint)
     try:
-        return local_metrics(wanted, client, now_ms=time.time() * 1000, minutes=minutes)
+        return local_metrics(metrics, client, now_ms=time.time() * 1000, minutes=minutes)
     except (BotoCoreError, ClientError, ValueError) as error:
         raise LabError(
             f"cannot read metrics from the local stack at {endpoint}: {error}"
         ) from error
 
 
-def _endpoint(url: str) -> str:
+def _validate_endpoint(url: str) -> str:
     """Accepts only loopback addresses, so that this command never calls an AWS account."""
     url = url or next((os.environ[name] for name in ENDPOINT_VARIABLES if name in os.environ), "")
     if not url:

@@ -76,52 +76,58 @@ def execute_run(given: argparse.Namespace) -> int:
     from shardlane_lab.experiment import file as experiment_file
     from shardlane_lab.experiment.volume import check_volume
 
-    chosen = experiment_file.load_runs(experiment_file.find(given.experiment))
+    experiments = experiment_file.load_runs(experiment_file.find(given.experiment))
     if given.seconds is not None:
-        chosen = {name: each.shortened(given.seconds) for name, each in chosen.items()}
-    check_volume(given.experiment, chosen.values(), on_aws=given.target == "aws")
+        experiments = {
+            name: experiment.shortened(given.seconds) for name, experiment in experiments.items()
+        }
+    check_volume(given.experiment, experiments.values(), on_aws=given.target == "aws")
     if given.target == "simulated":
-        return _run_all(given, chosen, _simulated(given))
+        return _run_all(given, experiments, _prepare_simulation(given))
     if given.model == "fast":
         raise LabError("--model fast requires --target simulated")
-    if any(each.failing_key for each in chosen.values()):
+    if any(experiment.failing_key for experiment in experiments.values()):
         raise LabError(f"{given.experiment} has a failing_key, which requires --target simulated")
     if given.target == "aws":
         from shardlane_cli.common.aws import translate_aws_errors
 
         with translate_aws_errors():
-            return _run_all(given, chosen, partial(play, world=_on_aws(given, chosen)))
-    return _run_all(given, chosen, partial(play, world=_locally(given)))
+            return _run_all(
+                given, experiments, partial(play, world=_prepare_aws_run(given, experiments))
+            )
+    return _run_all(given, experiments, partial(play, world=_prepare_local_run(given)))
 
 
-def _simulated(given: argparse.Namespace) -> Callable[[Journal, Experiment], Run]:
-    if given.model != "fast":
+def _prepare_simulation(args: argparse.Namespace) -> Callable[[Journal, Experiment], Run]:
+    if args.model != "fast":
         from shardlane_lab.experiment.virtual import SimulatedRun
 
-        return partial(play, world=partial(SimulatedRun, calibration=given.calibration))
+        return partial(play, world=partial(SimulatedRun, calibration=args.calibration))
     from shardlane_lab.predict.fast_run import fast_run
     from shardlane_lab.predict.model import CALIBRATIONS
 
-    return lambda journal, each: journal.save(fast_run(each, CALIBRATIONS[given.calibration]))
+    return lambda journal, experiment: journal.save(
+        fast_run(experiment, CALIBRATIONS[args.calibration])
+    )
 
 
 def _run_all(
-    given: argparse.Namespace,
-    chosen: Mapping[str, Experiment],
+    args: argparse.Namespace,
+    experiments: Mapping[str, Experiment],
     run_one: Callable[[Journal, Experiment], Run],
 ) -> int:
     from shardlane_lab.report import write_page
     from shardlane_lab.report.figures import figures
     from shardlane_lab.report.text import text_report
 
-    journals = [Journal(given.out / name) for name in chosen]
-    runs = [run_one(*each) for each in zip(journals, chosen.values(), strict=True)]
-    found = [figures(run) for run in runs]
-    print(text_report(found), flush=True)  # first, in case the disk is full
+    journals = [Journal(args.out / name) for name in experiments]
+    runs = [run_one(*pair) for pair in zip(journals, experiments.values(), strict=True)]
+    run_figures = [figures(run) for run in runs]
+    print(text_report(run_figures), flush=True)  # Print first, in case the disk is full.
     for journal in journals:
         journal.check()
-    write_page(given.out / "report.html", found)
-    print(printable(f"report:  {given.out / 'report.html'}"))
+    write_page(args.out / "report.html", run_figures)
+    print(printable(f"report:  {args.out / 'report.html'}"))
     for journal in journals:
         print(printable(f"samples: {journal.folder / SAMPLES}"))
     return 0 if all(run.record.complete for run in runs) else 1
@@ -138,13 +144,15 @@ def play(journal: Journal, chosen: Experiment, world: Callable[..., Course]) -> 
         return journal.keep(lambda: on_loop(run.run()), run.result)
 
 
-def _locally(given: argparse.Namespace) -> Callable[..., Course]:
+def _prepare_local_run(args: argparse.Namespace) -> Callable[..., Course]:
     from shardlane_lab.experiment.local import LocalRun
 
-    return partial(LocalRun, template=template(given))
+    return partial(LocalRun, template=template(args))
 
 
-def _on_aws(given: argparse.Namespace, chosen: Mapping[str, Experiment]) -> Callable[..., Course]:
+def _prepare_aws_run(
+    args: argparse.Namespace, experiments: Mapping[str, Experiment]
+) -> Callable[..., Course]:
     """Prepares a run on AWS, and returns the function that creates the run.
 
     This function checks the experiments against the deployed stage, prints the estimated cost and
@@ -154,22 +162,24 @@ def _on_aws(given: argparse.Namespace, chosen: Mapping[str, Experiment]) -> Call
     from shardlane_lab.experiment.aws import AwsRun, check_fits, left_behind, stack_outputs
     from shardlane_lab.predict.prices import read_prices, run_cost
 
-    clients, in_region = Clients(given), given.load == "region"
-    outputs = stack_outputs(clients, given.stage)
-    for each in chosen.values():
-        check_fits(each, clients, outputs, in_region=in_region)
+    clients, in_region = Clients(args), args.load == "region"
+    outputs = stack_outputs(clients, args.stage)
+    for experiment in experiments.values():
+        check_fits(experiment, clients, outputs, in_region=in_region)
     for name in left_behind(clients, outputs):
         print(f"Stream consumer {name} from another run is still registered and billed hourly.")
     region = outputs["StreamArn"].split(":")[3]
-    prices = read_prices(region, given.prices)
-    for each in chosen.values():
-        estimate = f"{run_cost(each, prices)} in {region} ({prices})"
-        print(printable(f"Estimated cost of {each.name}, without logs and metrics: {estimate}"))
-    if not confirm(f"Run the experiment on {outputs['StreamArn']}?", yes=given.yes):
+    prices = read_prices(region, args.prices)
+    for experiment in experiments.values():
+        estimate = f"{run_cost(experiment, prices)} in {region} ({prices})"
+        print(
+            printable(f"Estimated cost of {experiment.name}, without logs and metrics: {estimate}")
+        )
+    if not confirm(f"Run the experiment on {outputs['StreamArn']}?", yes=args.yes):
         raise LabError("the run was canceled")
     variables = {"AWS_REGION": region, "AWS_DEFAULT_REGION": region}
-    if given.profile:
-        variables["AWS_PROFILE"] = given.profile
+    if args.profile:
+        variables["AWS_PROFILE"] = args.profile
     return partial(
         AwsRun,
         clients=clients,
@@ -205,7 +215,7 @@ def execute_demo(given: argparse.Namespace) -> int:
     from shardlane_lab.experiment import file as experiment_file
 
     print("Synthesizing the CDK app …", flush=True)
-    world = _locally(given)
+    world = _prepare_local_run(given)
     journals = [Journal(given.out / name) for name in ROUNDS]
     runs = [
         play(
@@ -220,13 +230,16 @@ def execute_demo(given: argparse.Namespace) -> int:
     from shardlane_lab.report.poison import write_poison
     from shardlane_lab.report.text import short_report, text_report
 
-    poison, found = compared(), [figures(run) for run in runs]
+    poison, run_figures = compared(), [figures(run) for run in runs]
     print()
-    print(text_report(found, poison) if given.verbose else short_report(found, poison), flush=True)
+    print(
+        text_report(run_figures, poison) if given.verbose else short_report(run_figures, poison),
+        flush=True,
+    )
     for journal in journals:
         journal.check()
     write_poison(given.out / FOLDER, poison)
-    write_page(given.out / "report.html", found, poison)
+    write_page(given.out / "report.html", run_figures, poison)
     print(printable(f"report: {given.out / 'report.html'}"))
     return 0 if all(run.record.complete for run in runs) else 1
 
@@ -259,10 +272,10 @@ def execute_report(given: argparse.Namespace) -> int:
 
     render = json_report if given.json else markdown_report if given.markdown else text_report
     try:
-        found = read_figures(run_folders(given.runs))
+        run_figures = read_figures(run_folders(given.runs))
     except (FileNotFoundError, ValueError) as error:
         raise LabError(str(error)) from error
-    print(json_report(*found, schema=1) if given.schema == 1 else render(*found))
+    print(json_report(*run_figures, schema=1) if given.schema == 1 else render(*run_figures))
     if given.html is not None:
-        write_page(given.html, *found)
+        write_page(given.html, *run_figures)
     return 0

@@ -27,18 +27,18 @@ def report_ignored_options(given: argparse.Namespace) -> None:
         _warn("-c shard_count", "the experiment sets the number of shards")
 
 
-def _check_stage(given: argparse.Namespace) -> None:
-    stage = dict(given.context or ()).get("stage", given.stage)
-    if stage != given.stage:
+def _check_stage(args: argparse.Namespace) -> None:
+    stage = dict(args.context or ()).get("stage", args.stage)
+    if stage != args.stage:
         quoted = quote_for_shell(stage)
         raise LabError(
             f"-c stage={quoted} differs from --stage, which selects the deployed stack and is "
-            f"{quote_for_shell(given.stage)}; pass --stage {quoted if stage else 'STAGE'} instead"
+            f"{quote_for_shell(args.stage)}; pass --stage {quoted if stage else 'STAGE'} instead"
         )
 
 
-def _warn_of_unused_app(given: argparse.Namespace, reason: str) -> None:
-    if options := [option for name, option in _APP_OPTIONS.items() if getattr(given, name)]:
+def _warn_of_unused_app(args: argparse.Namespace, reason: str) -> None:
+    if options := [option for name, option in _APP_OPTIONS.items() if getattr(args, name)]:
         _warn(" and ".join(options), reason)
 
 

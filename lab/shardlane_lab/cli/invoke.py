@@ -57,7 +57,7 @@ def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     )
     parser.add_argument(
         "--key",
-        type=_partition_key,
+        type=_parse_partition_key,
         help="send the file as the payload of one Kinesis record with this partition key",
     )
     parser.add_argument(
@@ -76,7 +76,7 @@ def add_invoke(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     parser.set_defaults(execute=execute_invoke)
 
 
-def _partition_key(text: str) -> str:
+def _parse_partition_key(text: str) -> str:
     if not 1 <= len(text) <= MAX_KEY_CHARACTERS:
         raise argparse.ArgumentTypeError(
             f"must have 1 to {MAX_KEY_CHARACTERS} characters, got {len(text)}"
@@ -100,40 +100,40 @@ def execute_invoke(given: argparse.Namespace) -> int:
             print(json.dumps(event))
             return 0
     if given.assembly is None:
-        _note("Synthesizing the CDK app …")
+        _print_note("Synthesizing the CDK app …")
     folder = assembly_folder(given)
-    deployed = read_supported(folder, variables=given.variables)
+    template = read_supported(folder, variables=given.variables)
     if given.assembly is None:
-        _note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
-    function = find_function(deployed, folder, given.function)
-    stream = next((each.stream for each in deployed.mappings_of(function.name)), "stream")
+        _print_note(f"Until the app or its code changes, `--assembly {ASSEMBLY}` skips this step.")
+    function = find_function(template, folder, given.function)
+    stream = next((mapping.stream for mapping in template.mappings_of(function.name)), "stream")
     if given.print_event and isinstance(content, bytes):
         print(json.dumps(event_of(content, given.key, stream, time.time() * 1000)))
         return 0
     function = hide_undeployed_packages(with_local_packages(function, folder))
     report([function], given.assembly, given.context or ())
-    report_skipped_dependencies(deployed)
+    report_skipped_dependencies(template)
 
     def event_at(now_ms: float) -> dict[str, Any]:
         if isinstance(content, dict):
             return arrived_at(content, now_ms) if given.now else content
-        _note(
+        _print_note(
             f"Sending one record: {pluralize(len(content), 'byte')}, {describe_payload(content)}."
         )
         return event_of(content, given.key, stream, now_ms)
 
-    alone = replace(deployed, functions=(function,), mappings=(), schedules=())
-    result = asyncio.run(_invoked(alone, event_at, setup))
+    alone = replace(template, functions=(function,), mappings=(), schedules=())
+    result = asyncio.run(_invoke_function(alone, event_at, setup))
     for line in result.log_lines:
-        _note(log_text(line))
+        _print_note(log_text(line))
     print(json.dumps(result.payload if result.error is None else result.error, indent=2))
     is_other_event = isinstance(content, dict) and "Records" not in content
-    if is_other_event and result.failed and deployed.mappings_of(function.name):
-        _note(f'The event has no "Records". {_PAYLOAD_HINT}')
+    if is_other_event and result.failed and template.mappings_of(function.name):
+        _print_note(f'The event has no "Records". {_PAYLOAD_HINT}')
     return 0 if result.error is None else 1
 
 
-async def _invoked(
+async def _invoke_function(
     alone: Template, event_at: Callable[[float], dict[str, Any]], setup: SetupScript | None
 ) -> InvokeResult:
     from shardlane_lab.aws.stack import LocalStack, StackOptions
@@ -143,7 +143,7 @@ async def _invoked(
         return await function.invoke(event_at(time.time() * 1000))
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 

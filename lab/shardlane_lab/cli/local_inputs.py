@@ -33,7 +33,7 @@ def add_local_inputs(parser: argparse.ArgumentParser, *, writes_file: bool = Fal
         )
     parser.add_argument(
         "--env",
-        type=_variable_or_file if writes_file else _variable,
+        type=_parse_variable_or_file if writes_file else _parse_variable,
         action=_StoreEnv,
         metavar="NAME=VALUE",
         help=text,
@@ -60,12 +60,12 @@ class _StoreEnv(argparse.Action):
             namespace.variables = namespace.variables | values
 
 
-def _variable_or_file(text: str) -> dict[str, str] | Path:
+def _parse_variable_or_file(text: str) -> dict[str, str] | Path:
     name, equals, _ = text.partition("=")
-    return _variable(text) if equals and "/" not in name else Path(text)
+    return _parse_variable(text) if equals and "/" not in name else Path(text)
 
 
-def _variable(text: str) -> dict[str, str]:
+def _parse_variable(text: str) -> dict[str, str]:
     """Parses ``NAME=VALUE``. An error does not repeat the text, which can contain a password."""
     name, equals, value = text.partition("=")
     if not equals or not re.fullmatch(r"[A-Za-z][A-Za-z0-9_]*", name):

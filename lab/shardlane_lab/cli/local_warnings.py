@@ -27,20 +27,24 @@ Context = Sequence[tuple[str, str]]
 def report(functions: Sequence[FunctionConfig], reused: Path | None, context: Context = ()) -> None:
     """Prints what concerns the functions that will run. ``reused`` is the ``--assembly`` folder."""
     python = f"Functions run locally on {local_runtime()} ({local_platform()})"
-    if others := sorted({each.runtime for each in functions} - {local_runtime()}):
+    if others := sorted({function.runtime for function in functions} - {local_runtime()}):
         python += f", although the app deploys {' and '.join(others)}"
     print(printable(f"{python}."), file=sys.stderr, flush=True)
     if reused is None:
-        _warn(_placeholders(ASSEMBLY))
+        _warn(_describe_placeholders(ASSEMBLY))
     else:
-        _warn(_stale_assembly(functions, reused))
-    _warn(_undeployable_builds(reused or ASSEMBLY, context))
+        _warn(_describe_stale_assembly(functions, reused))
+    _warn(_describe_undeployable_builds(reused or ASSEMBLY, context))
     for warning_id in ("shardlane:excluded-requirements", "shardlane:function-size"):
         _warn(synthesis_warnings(reused or ASSEMBLY, warning_id))
     for function in functions:
-        _warn(_missing_layers(function) if function.missing_layers else _missing_packages(function))
-        _warn(_old_powertools(function))
-        _warn(_unloadable_build(function))
+        _warn(
+            _describe_missing_layers(function)
+            if function.missing_layers
+            else _describe_missing_packages(function)
+        )
+        _warn(_describe_old_powertools(function))
+        _warn(_describe_unloadable_build(function))
 
 
 def report_skipped(template: Template, assembly: Path) -> None:
@@ -48,15 +52,16 @@ def report_skipped(template: Template, assembly: Path) -> None:
     if template.unsupported_types:
         text = f"These resource types do not run locally: {', '.join(template.unsupported_types)}."
         print(printable(text), file=sys.stderr, flush=True)
-    _warn(_by_reason(template.skipped))
+    _warn(_group_by_reason(template.skipped))
     _warn(
         f"skipped a stage. To run it instead, pass --assembly {quote_for_shell(str(folder))}"
         for folder in stage_folders(assembly)
     )
     _warn(
-        f"the mapping of {each.function} on {each.stream} is disabled, so it reads no records."
-        for each in template.mappings
-        if not each.enabled
+        f"the mapping of {mapping.function} on {mapping.stream} is disabled, so it reads no "
+        "records."
+        for mapping in template.mappings
+        if not mapping.enabled
     )
     if not template.mappings:
         _warn(["the app has no event source mapping that can run, so no function reads a stream."])
@@ -64,8 +69,12 @@ def report_skipped(template: Template, assembly: Path) -> None:
 
 def report_skipped_dependencies(template: Template) -> None:
     """Prints the skipped resources that a function might use, such as a table."""
-    unused = (FUNCTION, MAPPING, "AWS::Events::Rule")
-    _warn(_by_reason(each for each in template.skipped if each.type not in unused))
+    unused_types = (FUNCTION, MAPPING, "AWS::Events::Rule")
+    _warn(
+        _group_by_reason(
+            resource for resource in template.skipped if resource.type not in unused_types
+        )
+    )
 
 
 def _warn(warnings: Iterable[str]) -> None:
@@ -73,17 +82,17 @@ def _warn(warnings: Iterable[str]) -> None:
         print(printable(f"warning: {warning}"), file=sys.stderr, flush=True)
 
 
-def _by_reason(skipped: Iterable[Skipped]) -> Iterator[str]:
+def _group_by_reason(skipped: Iterable[Skipped]) -> Iterator[str]:
     resources = defaultdict(list)
-    for each in skipped:
-        resources[each.reason].append(each.where)
+    for resource in skipped:
+        resources[resource.reason].append(resource.where)
     for reason, names in resources.items():
         yield f"skipped {', '.join(names)}: {reason}."
 
 
-def _placeholders(assembly: Path) -> Iterator[str]:
+def _describe_placeholders(assembly: Path) -> Iterator[str]:
     # Every stack with an explicit account looks up its Availability Zones for a VPC.
-    if keys := [each for each in missing_lookups(assembly) if "availability-zones" not in each]:
+    if keys := [key for key in missing_lookups(assembly) if "availability-zones" not in key]:
         yield (
             "the app received placeholders for lookups that are not in cdk.context.json: "
             f"{', '.join(keys)}. To use the saved values of an account, set CDK_DEFAULT_ACCOUNT "
@@ -91,8 +100,11 @@ def _placeholders(assembly: Path) -> Iterator[str]:
         )
 
 
-def _undeployable_builds(assembly: Path, context: Context) -> list[str]:
-    """A layer that ``-c`` names is a build for this machine, so its warning is expected."""
+def _describe_undeployable_builds(assembly: Path, context: Context) -> list[str]:
+    """Returns the synthesis warnings about packages that would not work on AWS.
+
+    A layer that ``-c`` names is a build for this machine, so its warning is expected.
+    """
     warnings = list(synthesis_warnings(assembly, "shardlane:extension-module"))
     options = [
         f"-c {quote_for_shell(f'{name}={value}')}"
@@ -104,17 +116,24 @@ def _undeployable_builds(assembly: Path, context: Context) -> list[str]:
     return warnings
 
 
-def _stale_assembly(functions: Sequence[FunctionConfig], assembly: Path) -> Iterator[str]:
-    assets = {folder for each in functions for folder in (each.code_folder, *each.layer_folders)}
-    if edited := edited_source(assembly, assets):
+def _describe_stale_assembly(functions: Sequence[FunctionConfig], assembly: Path) -> Iterator[str]:
+    assets = {
+        folder
+        for function in functions
+        for folder in (function.code_folder, *function.layer_folders)
+    }
+    if edited_path := edited_source(assembly, assets):
         yield (
-            f"{os.path.relpath(edited)} changed after {assembly} was synthesized, so this run may "
-            "use old code. Omit --assembly to synthesize again."
+            f"{os.path.relpath(edited_path)} changed after {assembly} was synthesized, so this "
+            "run may use old code. Omit --assembly to synthesize again."
         )
 
 
-def _missing_layers(function: FunctionConfig) -> Iterator[str]:
-    """Such a layer may contain any package, so a missing import is not evidence of a fault."""
+def _describe_missing_layers(function: FunctionConfig) -> Iterator[str]:
+    """Yields a warning about the layers that are not available locally.
+
+    Such a layer may contain any package, so a missing import is not evidence of a fault.
+    """
     packages = ", ".join(missing_imports(function))
     imports = f" It imports {packages} from this Python environment instead." if packages else ""
     yield (
@@ -123,11 +142,11 @@ def _missing_layers(function: FunctionConfig) -> Iterator[str]:
     )
 
 
-def _old_powertools(function: FunctionConfig) -> Iterator[str]:
+def _describe_old_powertools(function: FunctionConfig) -> Iterator[str]:
     requirements = "\n".join(requires("shardlane") or ())
     minimum = re.search(r"^aws-lambda-powertools.*>=([\d.]+)", requirements, re.MULTILINE)
     version = packaged_powertools(function)
-    if minimum and version and _numbers(version) < _numbers(minimum[1]):
+    if minimum and version and _parse_version(version) < _parse_version(minimum[1]):
         yield (
             f"{function.name} imports Powertools {version}, but shardlane requires {minimum[1]} or "
             "later. Upgrade or remove that copy. A function's code overrides its layers, and a "
@@ -135,11 +154,11 @@ def _old_powertools(function: FunctionConfig) -> Iterator[str]:
         )
 
 
-def _numbers(version: str) -> list[int]:
-    return [int(each) for each in version.split(".")]
+def _parse_version(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")]
 
 
-def _missing_packages(function: FunctionConfig) -> Iterator[str]:
+def _describe_missing_packages(function: FunctionConfig) -> Iterator[str]:
     for package, origin in missing_imports(function).items():
         remedy = "Add the package to the function's code or to a layer."
         if package in ("shardlane", "aws_lambda_powertools"):
@@ -150,7 +169,7 @@ def _missing_packages(function: FunctionConfig) -> Iterator[str]:
         )
 
 
-def _unloadable_build(function: FunctionConfig) -> Iterator[str]:
+def _describe_unloadable_build(function: FunctionConfig) -> Iterator[str]:
     if files := unloadable_modules((function.code_folder, *function.layer_folders)):
         python = quote_for_shell(sys.executable)
         yield (

@@ -28,8 +28,8 @@ def parser() -> Parser:
         description="Runs Kinesis and Lambda on your machine, with the service limits, and "
         "compares the latency and cost of Kinesis consumers.",
     )
-    shown = f"shardlane-lab {version('shardlane-lab')}"
-    top.add_argument("--version", action="version", version=shown)
+    version_text = f"shardlane-lab {version('shardlane-lab')}"
+    top.add_argument("--version", action="version", version=version_text)
     commands: Any = top.add_subparsers(dest="command", metavar="COMMAND")
     for add in (
         *(invoke.add_invoke, services.add_up, verify.add_verify),
@@ -46,21 +46,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     An error that the user can fix prints a message and returns 2. Ctrl-C returns 130.
     """
-    known = parser()
-    given = known.parse_args(arguments)
-    if given.command is None:
-        known.print_help()
+    command_parser = parser()
+    args = command_parser.parse_args(arguments)
+    if args.command is None:
+        command_parser.print_help()
         return 0
-    return run_command("shardlane-lab", lambda: _execute(given), ShardlaneError)
+    return run_command("shardlane-lab", lambda: _execute(args), ShardlaneError)
 
 
-def _starts_services(given: argparse.Namespace) -> bool:
-    if given.command == "run":
-        return bool(given.target != "simulated")
-    return given.command in ("demo", "up", "invoke", "kinesis", "verify")
+def _starts_services(args: argparse.Namespace) -> bool:
+    if args.command == "run":
+        return bool(args.target != "simulated")
+    return args.command in ("demo", "up", "invoke", "kinesis", "verify")
 
 
-def _missing_extra(command: str, module: str) -> LabError:
+def _describe_missing_extra(command: str, module: str) -> LabError:
     """Return an error that names the extra with all of the command's dependencies."""
     extra = EXTRAS[module] if command in ("invoke", "up") else "lab"
     return LabError(
@@ -69,22 +69,22 @@ def _missing_extra(command: str, module: str) -> LabError:
     )
 
 
-def _execute(given: argparse.Namespace) -> int:
-    if platform.system() == "Windows" and _starts_services(given):
-        raise LabError(f"`shardlane-lab {given.command}` requires Linux, macOS or WSL")
-    report_ignored_options(given)
+def _execute(args: argparse.Namespace) -> int:
+    if platform.system() == "Windows" and _starts_services(args):
+        raise LabError(f"`shardlane-lab {args.command}` requires Linux, macOS or WSL")
+    report_ignored_options(args)
     # Simulations run functions in this process, which shardlane must not take for Lambda's.
     os.environ.pop("AWS_LAMBDA_RUNTIME_API", None)
     # A child process imports the CDK, so its import error would not reach the handler below.
-    if given.command == "verify" and find_spec("aws_cdk") is None:
-        raise _missing_extra(given.command, "aws_cdk")
+    if args.command == "verify" and find_spec("aws_cdk") is None:
+        raise _describe_missing_extra(args.command, "aws_cdk")
     try:
-        return int(given.execute(given))
+        return int(args.execute(args))
     except ModuleNotFoundError as error:
         module = str(error.name).partition(".")[0]
         if module not in EXTRAS:
             raise
-        raise _missing_extra(given.command, module) from error
+        raise _describe_missing_extra(args.command, module) from error
     except OSError as error:
         if error.filename is None:
             raise  # The error does not name a file that the user could correct.

@@ -122,9 +122,9 @@ def execute_poison(given: argparse.Namespace) -> int:
     return 0
 
 
-def _check_variations(given: argparse.Namespace, names: tuple[str, ...]) -> None:
+def _check_variations(args: argparse.Namespace, names: tuple[str, ...]) -> None:
     for option, incidents in _APPLIES_TO.items():
-        value, flag = getattr(given, option), f"--{option.replace('_', '-')}"
+        value, flag = getattr(args, option), f"--{option.replace('_', '-')}"
         if value is None:
             continue
         if not names:
@@ -135,42 +135,42 @@ def _check_variations(given: argparse.Namespace, names: tuple[str, ...]) -> None
             raise LabError(f"{flag} must be an integer from 1 to {_MAXIMUMS[option]}, got {value}")
 
 
-def _execute_incidents(given: argparse.Namespace, names: tuple[str, ...]) -> int:
+def _execute_incidents(args: argparse.Namespace, names: tuple[str, ...]) -> int:
     from shardlane_lab.incidents import play
     from shardlane_lab.report import incidents as report
     from shardlane_lab.report.text import markdown_table, text_table
 
-    if given.svg is not None:
+    if args.svg is not None:
         raise LabError("--svg cannot be combined with --incident")
-    if given.out is not None:
-        given.out.mkdir(parents=True, exist_ok=True)
+    if args.out is not None:
+        args.out.mkdir(parents=True, exist_ok=True)
     incidents, sinks, large = (
-        {name: _varied(name, known[name], given) for name in names if name in known}
-        for known in (INCIDENTS, SINK_INCIDENTS, LARGE_INCIDENTS)
+        {name: _apply_variations(name, catalog[name], args) for name in names if name in catalog}
+        for catalog in (INCIDENTS, SINK_INCIDENTS, LARGE_INCIDENTS)
     )
-    results = _play_all(play.play, incidents, play.CONSUMERS, given)
-    sink_results = _play_all(play.play_sink, sinks, play.SINK_CONSUMERS, given)
-    large_results = _play_all(play.play_large, large, play.LARGE_CONSUMERS, given)
+    results = _play_all(play.play, incidents, play.CONSUMERS, args)
+    sink_results = _play_all(play.play_sink, sinks, play.SINK_CONSUMERS, args)
+    large_results = _play_all(play.play_large, large, play.LARGE_CONSUMERS, args)
     tables = (
         report.incident_table(incidents, results),
         report.sink_table(sinks, sink_results),
         report.large_table(large, large_results),
     )
-    render = markdown_table if given.markdown else text_table
+    render = markdown_table if args.markdown else text_table
     print("\n\n".join(render(table) for table in tables if table.groups))
-    if given.out is not None:
-        path = report.write_incidents(given.out, results, sink_results, large_results, given.seed)
+    if args.out is not None:
+        path = report.write_incidents(args.out, results, sink_results, large_results, args.seed)
         print(f"Results: {path}")
     return 0
 
 
-def _varied(name: str, incident: Any, given: argparse.Namespace) -> Any:
+def _apply_variations(name: str, incident: Any, args: argparse.Namespace) -> Any:
     changes = {
         option: value
         for option, incidents in _APPLIES_TO.items()
-        if name in incidents and (value := getattr(given, option)) is not None
+        if name in incidents and (value := getattr(args, option)) is not None
     }
-    changes.pop("max_parked_keys", None)  # It belongs to the consumer.
+    changes.pop("max_parked_keys", None)  # This is a setting of the consumer.
     return replace(incident, **changes)
 
 
@@ -178,7 +178,7 @@ def _play_all(
     play: Callable[..., _Result],
     incidents: Mapping[str, Any],
     consumers: Mapping[str, Consumer],
-    given: argparse.Namespace,
+    args: argparse.Namespace,
 ) -> dict[str, dict[str, _Result]]:
     from rich.console import Console
 
@@ -187,8 +187,8 @@ def _play_all(
         for name, incident in incidents.items():
             for label, consumer in consumers.items():
                 status.update(f"Simulating {name}: {label} …")
-                limited = replace(consumer, max_parked_keys=given.max_parked_keys)
-                results[name][label] = play(incident, limited, seed=given.seed)
+                limited_consumer = replace(consumer, max_parked_keys=args.max_parked_keys)
+                results[name][label] = play(incident, limited_consumer, seed=args.seed)
     return results
 
 

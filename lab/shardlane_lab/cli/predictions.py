@@ -52,7 +52,9 @@ def add_plan(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         "each consumer type, and recommends the cheapest option that meets your requirements. "
         "Exits with status 1 if no option does.",
     )
-    defaults = {each.name: each.default for each in fields(Question) if each.default is not MISSING}
+    defaults = {
+        field.name: field.default for field in fields(Question) if field.default is not MISSING
+    }
     groups = {title: parser.add_argument_group(title) for title in _NUMBERS}
     for title, numbers in _NUMBERS.items():
         for name, kind, metavar, text in numbers:
@@ -93,7 +95,7 @@ def execute_plan(given: argparse.Namespace) -> int:
     from shardlane_lab.predict.plan_output import as_json, as_text
     from shardlane_lab.predict.prices import read_prices
 
-    question = Question(**{each.name: getattr(given, each.name) for each in fields(Question)})
+    question = Question(**{field.name: getattr(given, field.name) for field in fields(Question)})
     prices = read_prices(question.region, given.prices)
     if given.cost_table:
         print(cost_table(question, prices), end="")
@@ -103,8 +105,8 @@ def execute_plan(given: argparse.Namespace) -> int:
             document = first_plan(question, prices)
             text, choice = json.dumps(document, indent=2) + "\n", document["choice"]
         else:
-            found = plan(question, prices)
-            text, choice = (as_json if given.json else as_text)(found), found.choice
+            result = plan(question, prices)
+            text, choice = (as_json if given.json else as_text)(result), result.choice
     print(text, end="")
     return 0 if choice else 1
 
@@ -143,7 +145,9 @@ def execute_validate(given: argparse.Namespace) -> int:
     progress = Progress(console=console, transient=True, disable=not console.is_terminal)
     with progress, seed_mapper(given.processes) as map_seeds:
         task = progress.add_task("Simulating both rounds", total=1.0)
-        cells = validate(given.seeds, lambda done: progress.update(task, completed=done), map_seeds)
+        cells = validate(
+            given.seeds, lambda count: progress.update(task, completed=count), map_seeds
+        )
         if given.json:
             scores = progress.track(
                 fit_scores(given.seeds, map_seeds), len(FITTED), description="Scoring parameters"

@@ -117,7 +117,9 @@ def execute_kinesis(given: argparse.Namespace) -> int:
         given.tls.parent.mkdir(parents=True, exist_ok=True)
         tls = made_tls(given.tls)
     model = Kinesis(delays=settings.delays, limits=settings.limits, seed=given.seed, faults=faults)
-    asyncio.run(serve(model, given.port, tls=tls, ready=lambda port: _say(port, given.tls)))
+    asyncio.run(
+        serve(model, given.port, tls=tls, ready=lambda port: _print_variables(port, given.tls))
+    )
     return 0
 
 
@@ -131,7 +133,7 @@ def _read(read: Callable[[Path], T], path: Path) -> T:
         raise LabError(str(error)) from error
 
 
-def _say(port: int, certificate: Path | None) -> None:
+def _print_variables(port: int, certificate: Path | None) -> None:
     endpoint = f"{'http' if certificate is None else 'https'}://127.0.0.1:{port}"
     variables = {
         "AWS_ENDPOINT_URL_KINESIS": endpoint,
@@ -145,9 +147,9 @@ def _say(port: int, certificate: Path | None) -> None:
         variables |= dict.fromkeys(
             ("AWS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS"), shlex.quote(str(certificate.resolve()))
         )
-    shown = " ".join(f"{name}={value}" for name, value in variables.items())
+    assignments = " ".join(f"{name}={value}" for name, value in variables.items())
     print(f"Local Kinesis on {endpoint} (press Ctrl+C to stop). For the AWS CLI and SDKs:")
-    print(f"  export {shown}", flush=True)
+    print(f"  export {assignments}", flush=True)
 
 
 FROM_SOURCE = {"aws:cdk:disable-asset-staging": True}
@@ -165,8 +167,8 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "followed by the function logs. All services listen on 127.0.0.1 and discard their data "
         "when you press Ctrl+C.",
     )
-    for name, what in (("--kinesis-port", "Kinesis"), ("--aws-port", "the other services")):
-        of = f"port for {what} (default: any free port)"
+    for name, service in (("--kinesis-port", "Kinesis"), ("--aws-port", "the other services")):
+        of = f"port for {service} (default: any free port)"
         parser.add_argument(name, type=port_number, metavar="PORT", help=of)
     _add_delays(parser)
     _add_seed(parser)
@@ -197,17 +199,17 @@ def execute_up(given: argparse.Namespace) -> int:
 
     if given.watch and given.assembly is not None:
         raise LabError("--watch needs the source folders: use --app instead of --assembly")
-    options = _options_up(given)
+    options = _build_stack_options(given)
     if given.assembly is None:
         print("Synthesizing the CDK app …", file=sys.stderr, flush=True)
     assembly = assembly_folder(given, FROM_SOURCE if given.watch else None)
-    deployed = skip_invalid_filters(read_supported(assembly, variables=given.variables))
-    functions = (with_local_packages(function, assembly) for function in deployed.functions)
+    template = skip_invalid_filters(read_supported(assembly, variables=given.variables))
+    functions = (with_local_packages(function, assembly) for function in template.functions)
     functions = (hide_undeployed_packages(function, watch=given.watch) for function in functions)
-    deployed = replace(deployed, functions=tuple(functions))
-    report(deployed.functions, given.assembly, given.context or ())
-    report_skipped(deployed, assembly)
-    asyncio.run(_serve(deployed, options, given))
+    template = replace(template, functions=tuple(functions))
+    report(template.functions, given.assembly, given.context or ())
+    report_skipped(template, assembly)
+    asyncio.run(_serve(template, options, given))
     return 0
 
 
@@ -218,77 +220,77 @@ def skip_invalid_filters(deployed: Template) -> Template:
     from shardlane_lab.aws.template import Skipped
 
     mappings, skipped = [], list(deployed.skipped)
-    for each in deployed.mappings:
+    for mapping in deployed.mappings:
         try:
-            Filters(each.config.filters)
-            mappings.append(each)
+            Filters(mapping.config.filters)
+            mappings.append(mapping)
         except FilterError as error:
-            where = f"the mapping of {each.function} on {each.stream}"
+            where = f"the mapping of {mapping.function} on {mapping.stream}"
             skipped.append(Skipped(where=where, type=MAPPING, reason=str(error)))
     return replace(deployed, mappings=tuple(mappings), skipped=tuple(skipped))
 
 
 def log_text(entry: str, prefix: str = "") -> str:
     """Escapes control characters, except the line breaks and tabs of Lambda's log format."""
-    fields = entry.replace("\xa0", " ").split("\t")  # the runtime indents with no-break spaces
+    fields = entry.replace("\xa0", " ").split("\t")  # The runtime indents with no-break spaces.
     return indent("\t".join(printable(field, multiline=True) for field in fields), prefix)
 
 
-def _options_up(given: argparse.Namespace) -> StackOptions:
+def _build_stack_options(args: argparse.Namespace) -> StackOptions:
     from shardlane_lab.aws.mapping import PollTiming
     from shardlane_lab.aws.stack import StackOptions
     from shardlane_lab.kinesis.limits import Delays
 
-    measured = given.delays == "measured"
+    has_delays = args.delays == "measured"
     return StackOptions(
-        kinesis_port=given.kinesis_port or 0,
-        aws_port=given.aws_port or 0,
-        delays=Delays.measured() if measured else Delays.none(),
-        timing=PollTiming.measured() if measured else PollTiming.exact(),
-        seed=given.seed,
-        watch=given.watch,
-        setup=setup_script(given),
+        kinesis_port=args.kinesis_port or 0,
+        aws_port=args.aws_port or 0,
+        delays=Delays.measured() if has_delays else Delays.none(),
+        timing=PollTiming.measured() if has_delays else PollTiming.exact(),
+        seed=args.seed,
+        watch=args.watch,
+        setup=setup_script(args),
     )
 
 
-async def _serve(deployed: Template, options: StackOptions, given: argparse.Namespace) -> None:
+async def _serve(template: Template, options: StackOptions, args: argparse.Namespace) -> None:
     from shardlane_lab.aws.stack import LocalStack
     from shardlane_lab.kinesis.server import stop_signal
 
-    stopped = stop_signal()
+    stop_event = stop_signal()
 
     def show(function_name: str, line: str) -> None:
-        if given.verbose or not (line.startswith(_OF_THE_SERVICE) or '"_aws"' in line):
+        if args.verbose or not (line.startswith(_OF_THE_SERVICE) or '"_aws"' in line):
             # With --json, logs go to standard error so that standard output contains only JSON.
             print(
                 log_text(line, f"{function_name}  "),
-                file=sys.stderr if given.json else None,
+                file=sys.stderr if args.json else None,
                 flush=True,
             )
 
     async def run() -> None:
-        async with LocalStack(deployed, options, on_log=None if given.quiet else show) as stack:
-            _say_up(stack.variables(), given)
+        async with LocalStack(template, options, on_log=None if args.quiet else show) as stack:
+            _print_stack_variables(stack.variables(), args)
             await stack.wait()
 
     # A signal also interrupts the start, because a setup script can run for any length of time.
-    running, stopping = asyncio.create_task(run()), asyncio.create_task(stopped.wait())
+    running, stopping = asyncio.create_task(run()), asyncio.create_task(stop_event.wait())
     done, _ = await asyncio.wait((running, stopping), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
     if running in done:
         running.result()  # This raises the exception of the component that failed.
     await end_task(running)
-    if given.env is not None:
+    if args.env is not None:
         # A leftover environment file would point clients to a stack that has stopped.
-        given.env.unlink(missing_ok=True)
+        args.env.unlink(missing_ok=True)
 
 
-def _say_up(variables: Mapping[str, str], given: argparse.Namespace) -> None:
+def _print_stack_variables(variables: Mapping[str, str], args: argparse.Namespace) -> None:
     exports = "\n".join(f"export {name}={value}" for name, value in variables.items())
-    if given.env is not None:
-        given.env.parent.mkdir(parents=True, exist_ok=True)
-        given.env.write_text(exports + "\n", encoding="utf-8")
-    if given.json:
+    if args.env is not None:
+        args.env.parent.mkdir(parents=True, exist_ok=True)
+        args.env.write_text(exports + "\n", encoding="utf-8")
+    if args.json:
         print(json.dumps(variables), flush=True)
         return
     print(exports, flush=True)

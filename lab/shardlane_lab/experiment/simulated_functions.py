@@ -124,7 +124,7 @@ class ParkingOrderLatency:
         self._idle: list[tuple[ExecutionEnvironment, _Function]] = []
 
     async def handler(self, event: Mapping[str, Any], context: Any) -> Any:
-        environment, function = self._idle.pop() if self._idle else self._cold_start()
+        environment, function = self._idle.pop() if self._idle else self._start_environment()
         try:
             return await environment.invoke(lambda: function(event, environment))
         finally:
@@ -145,7 +145,7 @@ class ParkingOrderLatency:
             await asyncio.sleep(due_s - (wall_ms() - self._start_ms) / 1000)
             await invoke(redrive_event(time_ms=wall_ms()))
 
-    def _cold_start(self) -> tuple[ExecutionEnvironment, _Function]:
+    def _start_environment(self) -> tuple[ExecutionEnvironment, _Function]:
         environment = ExecutionEnvironment(TIMEOUT_S)
         receiver = replace(self._receiver, now_ms=environment.wall_ms)
         lot = ParkingLot(consumer=receiver.label, store=self._table.client(environment))

@@ -205,7 +205,7 @@ class Simulation:
     async def _invoke(self, event: Any) -> InvokeResult:
         idle_pool = self._idle
         if len(idle_pool) < self._environments:
-            environment, function = self._cold_start()
+            environment, function = self._start_environment()
         else:
             environment, function = (
                 idle_pool.popleft() if self._environments > 1 else idle_pool.pop()
@@ -221,7 +221,7 @@ class Simulation:
             if environment.is_alive:
                 idle_pool.append((environment, function))
 
-    def _cold_start(self) -> tuple[ExecutionEnvironment, _Function]:
+    def _start_environment(self) -> tuple[ExecutionEnvironment, _Function]:
         consumer = self._consumer
         environment = ExecutionEnvironment(consumer.timeout_s)
         processor: Any

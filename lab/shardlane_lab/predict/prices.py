@@ -79,7 +79,7 @@ class Cost:
         return f"${self.known_usd:,.2f}{' plus unpriced items' if self.unknown else ''}"
 
 
-def _known(name: str) -> str:
+def _validate_price_name(name: str) -> str:
     name = current_price_name(name)
     if name not in ITEMS:
         raise ValueError(f"unknown price name; valid names are {', '.join(ITEMS)}")
@@ -105,7 +105,7 @@ class _Entry(BaseModel, extra="forbid"):
 class RegionPrices(BaseModel):
     as_of: date | None = None
     source: _Source = "source not specified"
-    prices: dict[Annotated[str, AfterValidator(_known)], _Entry]
+    prices: dict[Annotated[str, AfterValidator(_validate_price_name)], _Entry]
 
     def __str__(self) -> str:
         return f"list prices as of {self.as_of}" if self.as_of else self.source

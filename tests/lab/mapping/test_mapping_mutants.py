@@ -22,14 +22,15 @@ REFUSED_END_TEST = (
 MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     "the highest reported number becomes the checkpoint": (
         "batches",
-        "return min(known, default=len(numbers))",
-        "return max(known, default=len(numbers))",
+        "return min(indexes, default=len(numbers))",
+        "return max(indexes, default=len(numbers))",
         ("partial", "the_lowest_reported_number_is_the_checkpoint"),
     ),
     "a malformed identifier is skipped": (
         "batches",
-        "if not all(isinstance(each, str) and each for each in reported):",
-        "reported = [each for each in reported if each in places]\n    if not reported:",
+        "if not all(isinstance(number, str) and number for number in identifiers):",
+        "identifiers = [number for number in identifiers if number in places]\n"
+        "    if not identifiers:",
         ("partial", "a_good_identifier_beside_a_malformed_one_fails_the_whole_batch"),
     ),
     "the answer is read although the mapping does not ask for it": (
@@ -46,8 +47,8 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     ),
     "the second half goes first": (
         "batches",
-        "return Decision(todo=_halves(batch))\n    return _retry",
-        "return Decision(todo=_halves(batch)[::-1])\n    return _retry",
+        "return Decision(todo=_split_batch(batch))\n    return _retry",
+        "return Decision(todo=_split_batch(batch)[::-1])\n    return _retry",
         ("bisect", "a_failed_batch_is_split_in_two_and_the_first_half_goes_first"),
     ),
     "a split starts the count of retries anew": (
@@ -70,7 +71,7 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     ),
     "a key's records go to any slice": (
         "mapping",
-        "slice_of(of, len(self.slices))",
+        "slice_of(key, len(self.slices))",
         "record.index % len(self.slices)",
         ("parallel", "a_key_is_never_in_two_batches_at_once_and_keeps_its_order"),
     ),
@@ -100,7 +101,7 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     ),
     "a batch spans two windows": (
         "windows",
-        "return self._start_of(first) == self._start_of(other)",
+        "return self._compute_start_ms(first) == self._compute_start_ms(other)",
         "return True",
         ("windows", "a_batch_never_spans_two_windows"),
     ),

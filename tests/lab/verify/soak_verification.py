@@ -63,8 +63,8 @@ def test_services_that_behave_differently_fail_only_their_checks(folder, monkeyp
     everyone = (PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT)
     template = with_mappings(template, *everyone, event_count_metrics=False)
     mappings = [replace(x, on_failure=None) if x.consumer else x for x in template.mappings]
-    new_sandbox, ended = LocalFunction._new_sandbox, sandbox.ended
-    monkeypatch.setattr(LocalFunction, "_new_sandbox", lambda self, **_: new_sandbox(self))
+    new_sandbox, ended = LocalFunction._create_sandbox, sandbox.ended
+    monkeypatch.setattr(LocalFunction, "_create_sandbox", lambda self, **_: new_sandbox(self))
     monkeypatch.setattr(sandbox, "ended", lambda *x: ended("Runtime.ExitError", "exited", x[-1]))
 
     evidence = judged(folder, replace(template, mappings=tuple(mappings)))

@@ -109,8 +109,10 @@ def test_other_batches_pass(judge, options, observed):
 
 
 def test_parts_with_sub_sequence_numbers_pass(judge, monkeypatch):
-    payload = batches._payload
-    monkeypatch.setattr(batches, "_payload", lambda x: payload(x) | {"subSequenceNumber": x.index})
+    payload = batches._build_payload
+    monkeypatch.setattr(
+        batches, "_build_payload", lambda x: payload(x) | {"subSequenceNumber": x.index}
+    )
     status, text = judge()
     assert status == PASSED, text
     assert "differ within a batch: kinesis.data, kinesis.subSequenceNumber;" in text
