@@ -11,19 +11,19 @@ from shardlane_lab.errors import LabError
 _APP_OPTIONS = {"context": "-c", "app": "--app", "assembly": "--assembly"}
 
 
-def report_ignored_options(given: argparse.Namespace) -> None:
+def report_ignored_options(args: argparse.Namespace) -> None:
     """Print a warning if the command ignores an option that selects or configures the app.
 
     Raise ``LabError`` instead if ignoring the option would send load to the wrong stage.
     """
-    if given.command == "run" and given.target == "aws":
-        _check_stage(given)
-        _warn_of_unused_app(given, f"--target aws measures the stage {given.stage} as deployed")
-    elif given.command == "run" and given.target == "simulated":
-        _warn_of_unused_app(given, "--target simulated reads only the experiment, and no CDK app")
-    elif given.command == "invoke" and given.print_event and given.key is None:
-        _warn_of_unused_app(given, "--print-event reads the app only with --key")
-    elif given.command in ("run", "demo") and "shard_count" in dict(given.context or ()):
+    if args.command == "run" and args.target == "aws":
+        _check_stage(args)
+        _warn_of_unused_app(args, f"--target aws measures the stage {args.stage} as deployed")
+    elif args.command == "run" and args.target == "simulated":
+        _warn_of_unused_app(args, "--target simulated reads only the experiment, and no CDK app")
+    elif args.command == "invoke" and args.print_event and args.key is None:
+        _warn_of_unused_app(args, "--print-event reads the app only with --key")
+    elif args.command in ("run", "demo") and "shard_count" in dict(args.context or ()):
         _warn("-c shard_count", "the experiment sets the number of shards")
 
 

@@ -41,15 +41,15 @@ def add_local_inputs(parser: argparse.ArgumentParser, *, writes_file: bool = Fal
     parser.set_defaults(variables={})
 
 
-def setup_script(given: argparse.Namespace) -> SetupScript | None:
+def setup_script(args: argparse.Namespace) -> SetupScript | None:
     """Returns the script of ``--setup``, if any. Raises ``LabError`` if it cannot be read."""
     from shardlane_lab.aws.setup_script import SetupScript
 
-    if given.setup is None:
+    if args.setup is None:
         return None
-    if not os.access(given.setup, os.R_OK) or not given.setup.is_file():
-        raise LabError(f"--setup must be an existing, readable file, got {str(given.setup)!r}")
-    return SetupScript(given.setup, given.variables)
+    if not os.access(args.setup, os.R_OK) or not args.setup.is_file():
+        raise LabError(f"--setup must be an existing, readable file, got {str(args.setup)!r}")
+    return SetupScript(args.setup, args.variables)
 
 
 class _StoreEnv(argparse.Action):
