@@ -110,11 +110,11 @@ def selected(given: argparse.Namespace, folder: Path) -> Iterator[Candidate]:
         ):
             yield candidate
             if given.baseline and candidate.title.startswith("shardlane"):
-                reader = partial(_use_library, folder, candidate.reader)
+                reader = partial(_build_python_command, folder, candidate.reader)
                 yield Candidate(f"{candidate.title} at {given.baseline}", candidate.mode, reader)
 
 
-def _use_library(folder: Path, reader: Reader, where: Where) -> Command:
+def _build_python_command(folder: Path, reader: Reader, where: Where) -> Command:
     return ["env", f"PYTHONPATH={folder}", *reader(where)]
 
 

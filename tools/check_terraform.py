@@ -95,7 +95,7 @@ class Tofu:
             "max_retries": 1,
             "endpoints": self.endpoints,
         }
-        _write(self.folder / root / "moto.tf.json", {"provider": {"aws": provider}})
+        _write_json(self.folder / root / "moto.tf.json", {"provider": {"aws": provider}})
         self.run(root, "init", f"-plugin-dir={self.folder / 'plugins'}")
         print(f"{root}: {self.run(root, 'validate').strip()}", flush=True)
 
@@ -173,7 +173,7 @@ def plan_reference(tofu: Tofu) -> dict[str, Any]:
     It first creates the resources that others refer to, so that the plan contains their ARNs.
     """
     override = tofu.folder / MODULE / "override.tf.json"
-    _write(override, {"locals": {"mapping_id": MAPPING_ID}})
+    _write_json(override, {"locals": {"mapping_id": MAPPING_ID}})
     tofu.initialize(REFERENCE)
     first_plan = tofu.plan(REFERENCE)
     targets = [f"-target=module.{name}.{address}" for name in VARIANTS for address in REFERRED_TO]
@@ -219,14 +219,14 @@ def check_recordings(tofu: Tofu, *, update: bool) -> None:
         tofu.initialize(LINTED)
         plan = tofu.plan(LINTED)
         del plan["timestamp"], plan["configuration"]["provider_config"]
-        _write(ROOT / LINTED / "plan.json", plan, indent=None)
-        _write(RECORDING, plan_reference(tofu))
+        _write_json(ROOT / LINTED / "plan.json", plan, indent=None)
+        _write_json(RECORDING, plan_reference(tofu))
     elif plan_reference(tofu) != json.loads(RECORDING.read_text("utf-8")):
         sys.exit(f"The module's plan differs from {RECORDING}. Pass --update and review the diff.")
     print("The recorded plan is current.", flush=True)
 
 
-def _write(path: Path, value: Any, indent: int | None = 1) -> None:
+def _write_json(path: Path, value: Any, indent: int | None = 1) -> None:
     path.write_text(json.dumps(value, indent=indent) + "\n", encoding="utf-8")
 
 

@@ -44,14 +44,14 @@ class Program:
         self._lines = 0
         self._ended = False
         self._more = threading.Condition()
-        self._reading = threading.Thread(target=self._read, daemon=True)
+        self._reading = threading.Thread(target=self._collect_stdout, daemon=True)
         self._reading.start()
 
     @property
     def process_id(self) -> int:
         return self._process.pid
 
-    def _read(self) -> None:
+    def _collect_stdout(self) -> None:
         assert self._process.stdout is not None
         while chunk := os.read(self._process.stdout.fileno(), _CHUNK):
             if not self._chunks:

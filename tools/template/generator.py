@@ -108,7 +108,7 @@ def generate(polled: Json, pushed: Json) -> str:
             # consumer has this alarm even where the fan-out metrics are unavailable.
             condition = "HasFanOutMetrics" if name == "Alarmsdead" else "FanOut"
             resources[name] = _merge(condition, resource, polling[name])
-    _add_grant_options(resources["Grants"]["Properties"])
+    _parameterize_policy(resources["Grants"]["Properties"])
     _add_options(resources)
     _add_pause(resources)
     _share_first_widgets(resources["Dashboard"]["Properties"])
@@ -155,19 +155,19 @@ def _parameterize(template: Json) -> Any:
     def convert(value: Any) -> Any:
         match value:
             case {"Fn::Join": [separator, parts]}:
-                return _substitute(separator.join(map(text_of, parts)))
+                return _replace_literals(separator.join(map(text_of, parts)))
             case {"Ref": "LotTable"}:
                 return DERIVED["Table"]
             case dict():
                 return {key: convert(child) for key, child in value.items() if key != "Metadata"}
             case list():
                 return [convert(child) for child in value]
-        return _substitute(value) if isinstance(value, str) else value
+        return _replace_literals(value) if isinstance(value, str) else value
 
     return convert(resources)
 
 
-def _substitute(text: str) -> Json | str:
+def _replace_literals(text: str) -> Json | str:
     for literal, placeholder in PLACEHOLDERS.items():
         text = text.replace(literal, placeholder)
     if match := re.fullmatch(r"\$\{(\w+)\}", text):
@@ -187,7 +187,7 @@ def _merge(condition: str, fan_out: Any, polling: Any) -> Any:
     return _build_if(condition, fan_out, polling)
 
 
-def _add_grant_options(grants: Json) -> None:
+def _parameterize_policy(grants: Json) -> None:
     # Give the policy a name that is unique to the stack and Region. Roles are global, and two
     # stacks cannot manage inline policies of the same name on one role. With an existing table, use
     # the stack's UUID, because a nested stack's name can alone fill a policy name's 128 characters.
@@ -246,7 +246,7 @@ def _add_pause(resources: Json) -> None:
     )
     description = alarm["AlarmDescription"]["Fn::If"][1]["Fn::Sub"][0]
     next_steps = description[description.index(" First command") :].replace("#dead", "#paused")
-    paused_description = _substitute(reason + next_steps)
+    paused_description = _replace_literals(reason + next_steps)
     alarm["AlarmDescription"] = _build_if("IsPaused", paused_description, alarm["AlarmDescription"])
     alarm["Period"] = _build_if("HasHourlyPauseAlarm", 3_600, alarm["Period"])
     periods = _build_if("HasHourlyPauseAlarm", {"Ref": "PauseAlarmHours"}, 12 * 60)
@@ -262,5 +262,5 @@ def _share_first_widgets(dashboard: Json) -> None:
         index for index, (left, right) in enumerate(zip(*bodies, strict=False)) if left != right
     )
     end = bodies[0].rindex('{"type":', 0, first_difference)
-    rest = _build_if(condition, *(_substitute(body[end:]) for body in bodies))
-    dashboard["DashboardBody"] = {"Fn::Join": ["", [_substitute(bodies[0][:end]), rest]]}
+    rest = _build_if(condition, *(_replace_literals(body[end:]) for body in bodies))
+    dashboard["DashboardBody"] = {"Fn::Join": ["", [_replace_literals(bodies[0][:end]), rest]]}

@@ -160,13 +160,13 @@ class Watermark:
     def settle(self, indices: Iterable[int]) -> bool:
         """Marks records as settled, and returns whether the checkpoint advanced."""
         self._settled.update(indices)
-        grown = False
+        has_advanced = False
         while self._open and self._open[0][0] in self._settled:
             index, number = self._open.popleft()
             self._settled.remove(index)
             if number is not None:
-                self.sequence_number, grown = number, True
-        return grown
+                self.sequence_number, has_advanced = number, True
+        return has_advanced
 
 
 # --- the function's response ------------------------------------------------------------------
@@ -257,8 +257,8 @@ def _decide_after_progress(batch: Batch, count: int, config: MappingConfig) -> D
 def _retry(batch: Batch, config: MappingConfig) -> Decision:
     if INFINITE != config.maximum_retry_attempts <= batch.retries:
         return Decision(given_up=GivenUp(batch, "RetryAttemptsExhausted"))
-    again = replace(batch, retries=batch.retries + 1)
-    return Decision(todo=(again,), pause_s=config.undocumented.pause_s(batch.retries))
+    retry_batch = replace(batch, retries=batch.retries + 1)
+    return Decision(todo=(retry_batch,), pause_s=config.undocumented.pause_s(batch.retries))
 
 
 def _split_batch(batch: Batch) -> tuple[Batch, Batch]:

@@ -29,9 +29,16 @@ def embedded_data(line: str) -> list[Datum]:
     if not isinstance(head, dict) or not isinstance(head.get("Timestamp"), int | float):
         return []
     return [
-        Datum(directive["Namespace"], metric["Name"], where, value, float(head["Timestamp"]), unit)
+        Datum(
+            directive["Namespace"],
+            metric["Name"],
+            dimension_set,
+            value,
+            float(head["Timestamp"]),
+            unit,
+        )
         for directive in head.get("CloudWatchMetrics", [])
-        for where in _read_dimensions(directive, document)
+        for dimension_set in _read_dimensions(directive, document)
         for metric in directive.get("Metrics", [])
         for unit in (metric.get("Unit", "None"),)
         for value in _read_values(document.get(metric["Name"]))
@@ -146,14 +153,14 @@ class CloudWatchFeed:
 
     def _create(self, group: str, stream: str) -> None:
         """Creates the log stream and, as Lambda does, its group if the template defines none."""
-        exists = self._logs.exceptions.ResourceAlreadyExistsException
+        exists_error = self._logs.exceptions.ResourceAlreadyExistsException
         for create, names in (
             (self._logs.create_log_group, {"logGroupName": group}),
             (self._logs.create_log_stream, {"logGroupName": group, "logStreamName": stream}),
         ):
             try:
                 create(**names)
-            except exists:
+            except exists_error:
                 continue
 
 

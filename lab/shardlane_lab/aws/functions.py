@@ -62,8 +62,8 @@ def _publish_metrics(
         values["Duration"] = result.duration_ms
     for metric, value in values.items():
         unit = "Milliseconds" if metric == "Duration" else "Count"
-        where = dimensions(FunctionName=name)
-        observer(Datum("AWS/Lambda", metric, where, value, at_ms, unit))
+        metric_dimensions = dimensions(FunctionName=name)
+        observer(Datum("AWS/Lambda", metric, metric_dimensions, value, at_ms, unit))
 
 
 MAX_REQUEST_BYTES = 6 * 1024 * 1024
@@ -146,8 +146,8 @@ class LocalFunction:
     async def _reload_if_edited(self) -> None:
         """Retires all sandboxes after an edit. Running invocations finish with the old code."""
         check_botocore(self.config)
-        before, self._code = self._code, fingerprint(self.config.code_folder)
-        if self._code != before:
+        previous, self._code = self._code, fingerprint(self.config.code_folder)
+        if self._code != previous:
             self._log("the code changed; reloading the function")
             for sandbox in (*self._busy, *self._idle):
                 sandbox.stale = True
@@ -188,9 +188,8 @@ class LocalFunction:
         if sandbox.usable:
             self._idle.append(sandbox)
         else:
-            self._busy.add(
-                sandbox
-            )  # Stopping or reloading the function must still retire this sandbox.
+            # Stopping or reloading the function must still retire this sandbox.
+            self._busy.add(sandbox)
             try:
                 await sandbox.stop()
             finally:

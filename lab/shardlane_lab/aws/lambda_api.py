@@ -196,18 +196,18 @@ class LambdaApi:
 
     def _check(self, arn: str | None, name: str, body: Mapping[str, Any]) -> None:
         """Validates a new mapping in the same order and with the same messages as the service."""
-        invalid = "InvalidParameterValueException"
+        error_code = "InvalidParameterValueException"
         if not arn:
-            raise _Refusal(invalid, "Unrecognized event source.")
+            raise _Refusal(error_code, "Unrecognized event source.")
         if ":kinesis:" not in arn and "OnSuccess" in body.get("DestinationConfig", {}):
             message = "Unsupported DestinationConfig parameter for given event source mapping type."
-            raise _Refusal(invalid, message)
+            raise _Refusal(error_code, message)
         if name not in self._functions:
-            raise _Refusal(invalid, "Function does not exist")
+            raise _Refusal(error_code, "Function does not exist")
         position = body.get("StartingPosition")
         if position is None:
             raise _Refusal(
-                invalid, f"1 validation error detected: Value null {_AT_POSITION} not be null."
+                error_code, f"1 validation error detected: Value null {_AT_POSITION} not be null."
             )
         if position not in _POSITIONS:
             raise _Refusal(
@@ -216,13 +216,14 @@ class LambdaApi:
                 f"value set: [{', '.join(_POSITIONS)}]",
             )
         if arn not in self._owner.arns.values():
-            raise _Refusal(invalid, f"Stream not found: {arn}")
+            raise _Refusal(error_code, f"Stream not found: {arn}")
 
     async def _update_mapping(self, uuid: str, query: _Query, body: Any) -> _Answer:
         mapping = self._find_mapping(uuid)
-        now = mapping.shape()
+        description = mapping.shape()
         kept_settings = {
-            name: now[name] for name in (*mapping.spec.config.as_properties(), "DestinationConfig")
+            name: description[name]
+            for name in (*mapping.spec.config.as_properties(), "DestinationConfig")
         }
         new_spec = replace(
             mapping.spec,

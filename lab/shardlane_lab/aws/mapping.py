@@ -184,14 +184,14 @@ class EventSourceMapping:
             if shard_id not in unfinished - self._running or unfinished.intersection(parents):
                 continue
             self._running.add(shard_id)
-            start = again = self._get_position(shard_id, parents)
+            start = restart_position = self._get_position(shard_id, parents)
             if start["Type"] == "LATEST":
                 # If the first iterator expires without a record, reading restarts from this time.
-                again = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
-                self.checkpoints.save(shard_id, again)
-            reads = Subscriber if self.identity.consumer_arn else Poller
+                restart_position = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
+                self.checkpoints.save(shard_id, restart_position)
+            reader_class = Subscriber if self.identity.consumer_arn else Poller
             shard = ShardBacklog(self, shard_id)
-            reader = reads(self._source, shard, again)
+            reader = reader_class(self._source, shard, restart_position)
             readers.append(reader)
             group.create_task(self._read_shard(group, shard, reader, start))
         return readers
@@ -233,10 +233,14 @@ class EventSourceMapping:
     def count_for_function(self, name: str, value: float, unit: str = "Count") -> None:
         self._tell(name, value, unit, FunctionName=self.identity.function_name)
 
-    def _tell(self, name: str, value: float, unit: str, **where: str) -> None:
+    def _tell(self, name: str, value: float, unit: str, **metric_dimensions: str) -> None:
         if self.observer is not None:
             at_ms = self.wall_ms()
-            self.observer(Datum("AWS/Lambda", name, dimensions(**where), float(value), at_ms, unit))
+            self.observer(
+                Datum(
+                    "AWS/Lambda", name, dimensions(**metric_dimensions), float(value), at_ms, unit
+                )
+            )
 
 
 def _list_parents(shard: Mapping[str, Any]) -> list[str]:
@@ -304,8 +308,8 @@ class ShardBacklog:
         """Lets the checkpoint pass records that were handled, filtered out or discarded."""
         if self._watermark.settle(record.index for record in records):
             number = self._watermark.sequence_number
-            after = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": number}
-            self._mapping.checkpoints.save(self.shard_id, after)
+            position = {"Type": "AFTER_SEQUENCE_NUMBER", "SequenceNumber": number}
+            self._mapping.checkpoints.save(self.shard_id, position)
         self._room.set()
 
     def release(self) -> None:
@@ -317,18 +321,18 @@ class ShardBacklog:
         while self._crowded or all(
             shard_slice.busy or shard_slice.gathering.full for shard_slice in self.slices
         ):
-            await self._wait_room()
+            await self._wait_for_space()
 
     async def wait_room(self) -> None:
         """Waits until fewer than ``MAX_WAITING_RECORDS`` records are unsettled."""
         while self._crowded:
-            await self._wait_room()
+            await self._wait_for_space()
 
     @property
     def _crowded(self) -> bool:
         return self._watermark.unsettled >= MAX_WAITING_RECORDS
 
-    async def _wait_room(self) -> None:
+    async def _wait_for_space(self) -> None:
         self._room.clear()
         await self._room.wait()
 
@@ -363,19 +367,19 @@ class Slice:
         """Processes batches until the shard has ended and all of the slice's records are
         settled."""
         while True:
-            await self._wait_due()
+            await self._wait_until_due()
             self.busy = True
             if self._get_window_due_s() <= 0:
                 await self._close_window()
             elif self.gathering.first is not None:
                 together = self._window.together if self._window else None
-                await self._work_off(self.gathering.take(_get_now_s(), together))
+                await self._process_batch(self.gathering.take(_get_now_s(), together))
             elif self._shard.closed:
                 return
             self.busy = False
             self._shard.release()
 
-    async def _wait_due(self) -> None:
+    async def _wait_until_due(self) -> None:
         """Waits until a batch is due, a window is over, or the shard has ended."""
         while not self._shard.closed:
             wait_s = min(self.gathering.due_s() - _get_now_s(), self._get_window_due_s())
@@ -398,7 +402,7 @@ class Slice:
             return 0.0
         return (self._window.due_ms(upcoming, now_ms) - now_ms) / 1000.0
 
-    async def _work_off(self, batch: Batch) -> None:
+    async def _process_batch(self, batch: Batch) -> None:
         """Settles ``batch``, including its retries and halves, before any newer record starts."""
         self._last = None
         todo = deque([batch])
@@ -523,8 +527,8 @@ async def create_stream(
     await kinesis.call("CreateStream", request)
     arn = await _wait_for_stream(kinesis, name)
     if retention_hours > 24:
-        longer = {"StreamName": name, "RetentionPeriodHours": retention_hours}
-        await kinesis.call("IncreaseStreamRetentionPeriod", longer)
+        retention_request = {"StreamName": name, "RetentionPeriodHours": retention_hours}
+        await kinesis.call("IncreaseStreamRetentionPeriod", retention_request)
         await _wait_for_stream(kinesis, name)
     return arn
 

@@ -103,19 +103,19 @@ def _validate(args: argparse.Namespace) -> None:
 
 
 def _load_metrics(
-    args: argparse.Namespace, assembly: Path, wanted: list[Metric]
+    args: argparse.Namespace, assembly: Path, requested_metrics: list[Metric]
 ) -> tuple[Recorded, str]:
     """Returns the metrics and a phrase that names their source."""
     from shardlane_lab.dashboard import Recorded, run_metrics
 
     if args.up is not None:
-        metrics = _fetch_local_metrics(_validate_endpoint(args.up), wanted, args.minutes)
+        metrics = _fetch_local_metrics(_validate_endpoint(args.up), requested_metrics, args.minutes)
         return metrics, "with metrics from the local stack"
     if args.run is None:
         start_ms = (time.time() - args.minutes * 60) * 1000
         return Recorded(rows=(), start_ms=start_ms, minutes=args.minutes), "without metrics"
     try:
-        metrics = run_metrics(assembly, args.run, wanted)
+        metrics = run_metrics(assembly, args.run, requested_metrics)
     except ValueError as error:
         raise LabError(str(error)) from error
     return metrics, f"with metrics from the run {args.run.resolve().name}"

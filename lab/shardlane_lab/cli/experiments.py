@@ -139,9 +139,9 @@ def play(journal: Journal, chosen: Experiment, world: Callable[..., Course]) -> 
     from shardlane_lab.virtual_time import run_virtual
 
     run = world(chosen, Progress(chosen.name), journal.take)
-    on_loop = run_virtual if run.target == "simulated" else asyncio.run
+    run_coroutine = run_virtual if run.target == "simulated" else asyncio.run
     with run.progress:
-        return journal.keep(lambda: on_loop(run.run()), run.result)
+        return journal.keep(lambda: run_coroutine(run.run()), run.result)
 
 
 def _prepare_local_run(args: argparse.Namespace) -> Callable[..., Course]:
@@ -215,13 +215,13 @@ def execute_demo(given: argparse.Namespace) -> int:
     from shardlane_lab.experiment import file as experiment_file
 
     print("Synthesizing the CDK app …", flush=True)
-    world = _prepare_local_run(given)
+    create_run = _prepare_local_run(given)
     journals = [Journal(given.out / name) for name in ROUNDS]
     runs = [
         play(
             journal,
             experiment_file.load(experiment_file.find(name)).shortened(given.seconds),
-            world,
+            create_run,
         )
         for name, journal in zip(ROUNDS, journals, strict=True)
     ]

@@ -122,8 +122,8 @@ def execute_invoke(given: argparse.Namespace) -> int:
         )
         return event_of(content, given.key, stream, now_ms)
 
-    alone = replace(template, functions=(function,), mappings=(), schedules=())
-    result = asyncio.run(_invoke_function(alone, event_at, setup))
+    function_template = replace(template, functions=(function,), mappings=(), schedules=())
+    result = asyncio.run(_invoke_function(function_template, event_at, setup))
     for line in result.log_lines:
         _print_note(log_text(line))
     print(json.dumps(result.payload if result.error is None else result.error, indent=2))
@@ -134,11 +134,11 @@ def execute_invoke(given: argparse.Namespace) -> int:
 
 
 async def _invoke_function(
-    alone: Template, event_at: Callable[[float], dict[str, Any]], setup: SetupScript | None
+    template: Template, event_at: Callable[[float], dict[str, Any]], setup: SetupScript | None
 ) -> InvokeResult:
     from shardlane_lab.aws.stack import LocalStack, StackOptions
 
-    async with LocalStack(alone, StackOptions(setup=setup)) as stack:
+    async with LocalStack(template, StackOptions(setup=setup)) as stack:
         (function,) = stack.functions.values()
         return await function.invoke(event_at(time.time() * 1000))
 

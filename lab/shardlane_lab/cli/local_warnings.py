@@ -25,7 +25,7 @@ Context = Sequence[tuple[str, str]]
 
 
 def report(functions: Sequence[FunctionConfig], reused: Path | None, context: Context = ()) -> None:
-    """Prints what concerns the functions that will run. ``reused`` is the ``--assembly`` folder."""
+    """Warns about the functions that will run. ``reused`` is the ``--assembly`` folder."""
     python = f"Functions run locally on {local_runtime()} ({local_platform()})"
     if others := sorted({function.runtime for function in functions} - {local_runtime()}):
         python += f", although the app deploys {' and '.join(others)}"

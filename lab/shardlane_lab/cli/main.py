@@ -23,14 +23,14 @@ from shardlane_lab.errors import EXTRAS, LabError
 
 
 def parser() -> Parser:
-    top = Parser(
+    root_parser = Parser(
         prog="shardlane-lab",
         description="Runs Kinesis and Lambda on your machine, with the service limits, and "
         "compares the latency and cost of Kinesis consumers.",
     )
     version_text = f"shardlane-lab {version('shardlane-lab')}"
-    top.add_argument("--version", action="version", version=version_text)
-    commands: Any = top.add_subparsers(dest="command", metavar="COMMAND")
+    root_parser.add_argument("--version", action="version", version=version_text)
+    commands: Any = root_parser.add_subparsers(dest="command", metavar="COMMAND")
     for add in (
         *(invoke.add_invoke, services.add_up, verify.add_verify),
         *(experiments.add_demo, experiments.add_run, experiments.add_report),
@@ -38,7 +38,7 @@ def parser() -> Parser:
         *(predictions.add_validate, services.add_kinesis),
     ):
         add(commands)
-    return top
+    return root_parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -168,8 +168,8 @@ def add_up(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> Non
         "when you press Ctrl+C.",
     )
     for name, service in (("--kinesis-port", "Kinesis"), ("--aws-port", "the other services")):
-        of = f"port for {service} (default: any free port)"
-        parser.add_argument(name, type=port_number, metavar="PORT", help=of)
+        help_text = f"port for {service} (default: any free port)"
+        parser.add_argument(name, type=port_number, metavar="PORT", help=help_text)
     _add_delays(parser)
     _add_seed(parser)
     parser.add_argument(
