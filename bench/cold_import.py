@@ -92,7 +92,11 @@ def import_s(folder: Path) -> float:
 
 
 def imports_s(sources: Sequence[str], rounds: int) -> list[list[float]]:
-    """Returns each module's import times. They take turns, after one round that compiles them."""
+    """Returns the import times of each module in ``sources``.
+
+    Each round imports every module once. An extra first round compiles the modules and is not
+    counted.
+    """
     with tempfile.TemporaryDirectory() as directory:
         folders = []
         for number, source in enumerate(sources):

@@ -46,7 +46,7 @@ from shardlane_lab.metric import percentile
 
 STREAM = "orders"
 SHARDS = 8
-"""With this many shards, five reads per second and shard do not limit a consumer."""
+"""The number of shards, chosen so that five reads per second per shard do not limit a consumer."""
 RECORDS = 400_000
 PATIENCE_S = 300.0
 
@@ -77,7 +77,8 @@ def candidates(with_peers: bool) -> Iterator[Candidate]:
         ):
             yield Candidate(title, mode, partial(_build_worker_command, mode=mode, options=options))
     for peer in (KCL_RS, KCL_RS_FAN_OUT, ASYNC_KINESIS, *PEERS):
-        if peer.name == "ours on kcl-rs":  # Its handler fails on purpose.
+        # Skip this reader, because its handler fails on purpose.
+        if peer.name == "ours on kcl-rs":
             continue
         if with_peers or peer.name in ("kcl-rs", "async-kinesis", "lifion"):
             yield from _prepare_peer(peer)
@@ -99,7 +100,8 @@ def _prepare_peer(peer: Peer) -> Iterator[Candidate]:
 def selected(given: argparse.Namespace, folder: Path) -> Iterator[Candidate]:
     """Yield the readers that the command line selects.
 
-    With a baseline, each shardlane reader is followed by the same reader of that commit.
+    With ``--baseline``, each shardlane reader is followed by a copy that uses the library from the
+    baseline commit.
     """
     if given.baseline:
         command = ["git", "archive", "--format=zip", f"{given.baseline}:layers/shardlane/python"]
@@ -168,14 +170,17 @@ PER_S = 1_000
 LATENCY_S = 10
 WARM_UP = 500
 SETTLING = 2 * PER_S
-"""Records that are written at the same rate but not measured. The worker randomly extends a shard's
-first polling interval by up to 100%, so that its shards are not all read at the same moment."""
+"""The number of records that are written at ``PER_S`` before the measurement starts.
+
+These records can arrive late, because the worker randomly extends each shard's first polling
+interval by up to 100% so that the shards are not all read at the same moment.
+"""
 WAYS: tuple[tuple[str, str, tuple[str, ...]], ...] = (
     (FAN_OUT, FAN_OUT, ()),
     ("polling, 200 ms", POLLING, ()),
     ("polling, 400 ms", POLLING, ("--interval", "0.4")),
 )
-"""For each row, its title, the mode, and the options of both readers."""
+"""The title, read mode and reader options of each row in the latency table."""
 
 
 def latency(runs: int) -> None:
@@ -279,7 +284,10 @@ def batched_per_s(count: int) -> float:
 
 IDLE_SHARDS = 500
 IDLE_LEASES = 200
-"""The number of shards with leases in DynamoDB. moto cannot keep up with more renewals."""
+"""The number of shards in the run that stores its leases in DynamoDB.
+
+It is lower than ``IDLE_SHARDS``, because moto is too slow to renew more leases.
+"""
 IDLE_INTERVAL_S = 5
 WINDOW_S = 30.0
 

@@ -196,9 +196,10 @@ Fault = tuple[Callable[[], object], Callable[[], object]]
 def deliver(
     database: Database, statements: Sequence[str], faults: Mapping[int, Fault]
 ) -> tuple[set[str], set[str]]:
-    """Deliver a record per statement, retrying as Lambda does. A fault begins at its record.
+    """Deliver one record per statement to the processor, and retry failures as Lambda does.
 
-    Returns the statements that were parked and the errors for which the shard waited.
+    ``faults`` maps a statement's index to an outage that starts just before that statement first
+    runs. Returns the statements that were parked and the errors that paused the shard.
     """
     store, pending_faults, wait_reasons = MemoryParkingStore(), dict(faults), set[str]()
     park = FailurePolicy.park(ParkingLot(consumer="check", store=store), attempts=1)
@@ -209,7 +210,8 @@ def deliver(
     def handle(record: Record) -> None:
         if fault := pending_faults.pop(int(record.sequence_number), None):
             fault[0]()
-            # The first retry reuses the broken connection, and the second cannot connect.
+            # End the outage only before the third retry. If the server is down, the first retry
+            # reuses the broken connection, and the second fails to open a new one.
             reconnect = database.disconnect if fault[1] == database.start else lambda: None
             recovery.extend([lambda: None, reconnect, fault[1]])
         database.execute(record.text())

@@ -31,7 +31,11 @@ from shardlane_lab.virtual_time import run_virtual, wall_ms
 STREAM = "orders"
 REQUEST_S = 0.008
 POLLING_INTERVAL_S = 30.0
-"""The time between reads. Rare reads shorten the run and do not affect idle shards' leases."""
+"""The time between reads of a shard.
+
+A long interval leaves fewer reads to simulate, so the benchmark finishes sooner. The shards are
+idle, so the interval does not affect how their leases are divided.
+"""
 GIVE_UP_AFTER_S = 600.0
 AT_REST_S = 20.0
 
@@ -100,7 +104,10 @@ class Fleet:
         await task
 
     async def until_even(self) -> float:
-        """Wait until every shard is read and the loads differ by at most one. Return the wait."""
+        """Wait until the shards are divided evenly, and return the wait in seconds.
+
+        Every shard must have a reader, and the workers' shard counts must differ by at most one.
+        """
         waited_s = 0.0
         while waited_s < GIVE_UP_AFTER_S:
             await asyncio.sleep(1)

@@ -33,12 +33,17 @@ SHAPES = {
 INVOCATIONS = 3
 """The number of invocations in each process.
 
-A warm function needs more memory, because the processor keeps the last batch's results.
+The peak memory appears only after the first invocation, because the processor still holds the
+previous batch's results when the next batch arrives.
 """
 
 
 def report(rounds: int, folder: Path) -> Iterator[str]:
-    """Yields the lines of a table. The environment must point to an empty parking table."""
+    """Measures each kind of batch in ``SHAPES``, and yields the lines of the report.
+
+    The caller must first set the AWS environment variables to a DynamoDB endpoint with an empty
+    parking table, because the measured processes inherit those variables.
+    """
     yield f"{'Full batches':52} {'CPU ms (quartiles)':>20} {'peak MiB (quartiles)':>22}"
     path = folder / "event.json"
     for shape, name in SHAPES.items():
@@ -63,7 +68,8 @@ def event_json(shape: str) -> str:
         payloads = [
             packed([(f"key-{index % 50}", _encode_order(index, lines=1)) for index in range(400)])
         ] * 100
-    arrival_s = round(time.time()) + 3_600  # An old batch could count as a retry.
+    # Use a future arrival time, because the processor could treat an old batch as a retry.
+    arrival_s = round(time.time()) + 3_600
     parts = 400 if shape == "parts" else 1
     entries = [
         entry(number // parts, f"key-{number % 50}", data, approximateArrivalTimestamp=arrival_s)
@@ -119,7 +125,7 @@ def measure(shape: str, path: Path) -> tuple[float, float]:
 def _read_peak_mib() -> float:
     if sys.platform == "darwin":
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-    # On Linux, ru_maxrss includes the memory of the parent process.
+    # Read the peak from /proc, because on Linux ru_maxrss includes the parent process's memory.
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 2**10
 
 

@@ -48,7 +48,8 @@ def invoker(count: int, batch_size: int) -> Callable[[], None]:
     def invoke() -> None:
         assert function(batch, context) == {"batchItemFailures": []}
 
-    invoke()  # This creates the client.
+    # Invoke once before the measurement, to create the DynamoDB client.
+    invoke()
     return invoke
 
 

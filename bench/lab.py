@@ -38,8 +38,8 @@ MAX_MODEL_RATIO = 0.1
 MAX_INVOCATION_RATIO = 100
 """The limit for a warm invocation's duration, as a multiple of a loopback round trip.
 
-It detects a response that is sent in two writes, which waits 40 ms for a delayed TCP
-acknowledgment.
+An invocation exceeds this limit if its response is sent in two writes, because the second write
+waits 40 ms for a delayed TCP acknowledgment.
 """
 
 
@@ -52,8 +52,10 @@ def poll_local_kinesis() -> None:
         now_ms += INTERVAL_MS
         kinesis.call("PutRecord", stream | {"Data": b"{}", "PartitionKey": "k"}, now_ms)
         for number in range(len(POLLERS)):
-            request = requests[(step + number) % len(POLLERS)]  # Each poller is first in turn.
-            with suppress(ServiceError):  # Three pollers exceed the shard's read limit.
+            # Rotate the order at each step, so that the same poller does not always read first.
+            request = requests[(step + number) % len(POLLERS)]
+            # Ignore throttling, which occurs because three pollers exceed the shard's read limit.
+            with suppress(ServiceError):
                 response = kinesis.call("GetRecords", request, now_ms)
                 request["ShardIterator"] = response["NextShardIterator"]
 

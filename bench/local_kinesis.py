@@ -141,8 +141,10 @@ class Measured:
     seconds: dict[str, list[float]]
 
     def per_s(self, operation: str, records: int) -> float:
-        """Returns records per second from the median call, which other load on the machine affects
-        least."""
+        """Returns the records per second, calculated from the median call duration.
+
+        The median is the figure least affected by other load on the machine.
+        """
         return records / percentile(sorted(self.seconds[operation]), 50)
 
 

@@ -146,7 +146,9 @@ def peak_kib(call: Callable[[], object]) -> float:
 
 def measure(count: int) -> list[str]:
     meter: Any = Meter(filled_store(count))
-    gc.freeze()  # The table's contents would not be on a real function's heap.
+    # Exclude the in-memory table from garbage collection, because a real function would not have
+    # the table's contents on its heap.
+    gc.freeze()
     policy = FailurePolicy.park(ParkingLot(consumer=CONSUMER, store=meter))
 
     class Metered(KeyedBatchProcessor):
@@ -169,7 +171,8 @@ def measure(count: int) -> list[str]:
         assert function(event, meter)["batchItemFailures"] == []
 
     def redrive() -> None:
-        meter.sleep_s(3_600)  # Every key is due again.
+        # Advance the clock until every parked key is due for another retry.
+        meter.sleep_s(3_600)
         invoke(redrive_event(time_ms=meter.wall_ms()))
 
     def peer() -> None:

@@ -16,7 +16,10 @@ class Client:
     def __init__(self, port: int) -> None:
         self._port = port
         self._buffer = bytearray(ANSWER_BYTES)
-        """The buffer for all responses. Allocating one would take as long as the measured call."""
+        """The buffer that is reused for every response.
+
+        Allocating a buffer per response would take as long as the call that is measured.
+        """
         self._socket = self._connect()
 
     def _connect(self) -> socket.socket:

@@ -40,7 +40,8 @@ SEQUENCE = 49_664_051_873_519_278_542_133_817_302_411_582_104_963_780_128_145_80
 ARRIVAL_S = round(time.time()) + 3_600
 """The records' arrival time, which is in the future so that no record looks old.
 
-An old record that is alone in its batch would count as a retry, which costs a write.
+The processor would treat a batch with a single old record as a retry, and make an extra write to
+the parking table.
 """
 IO_S = 0.010
 IO_WORKERS = 16
@@ -88,7 +89,8 @@ def decoding(
 ) -> tuple[Invocation, Invocation]:
     """Returns functions that invoke shardlane's and Powertools' processors to decode JSON.
 
-    Each uses the handler from its own documentation. With ``same_handler``, both use Powertools'.
+    Each processor gets the handler that its own documentation shows. With ``same_handler``, both
+    get the Powertools handler.
     """
 
     def handle(record: Record) -> None:

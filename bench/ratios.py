@@ -1,4 +1,4 @@
-"""Summarizes measurements that were taken in pairs, so that both suffer the same load."""
+"""Compares timings of shardlane and a peer, taken in pairs so that machine load affects both."""
 
 from __future__ import annotations
 

@@ -63,7 +63,10 @@ def _get_sort_key(item: Item) -> str:
 
 
 def _create_tls_context(bundle: Path) -> ssl.SSLContext:
-    """Return the stub's TLS context, and write its certificate and botocore's to ``bundle``."""
+    """Return the stub's TLS context, and write a CA bundle for its clients to ``bundle``.
+
+    The bundle contains the stub's certificate and botocore's default CA certificates.
+    """
     from botocore.httpsession import DEFAULT_CA_BUNDLE
 
     from shardlane_lab.kinesis.server import made_tls
@@ -80,7 +83,8 @@ def _serve(parent: Connection, partitions: Partitions, bundle: Path | None, clos
         server.socket = _create_tls_context(bundle).wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     parent.send(server.server_port)
-    parent.poll(None)  # It returns when the parent closes the pipe.
+    # Wait until the parent process closes the pipe.
+    parent.poll(None)
 
 
 def empty_table() -> AbstractContextManager[dict[str, str]]:

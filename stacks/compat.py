@@ -1,4 +1,6 @@
-"""The ``four-stacks`` layout, which updates a stage of release 1cff22f in place.
+"""The former ``four-stacks`` layout, which splits a stage across several CloudFormation stacks.
+
+It lets a stage that was deployed with release 1cff22f be updated in place.
 
 Stack names, logical IDs, resource names and exports must stay as that release created them.
 """

@@ -15,7 +15,10 @@ isolated partitions have no public host."""
 
 
 def add_console_url(stack: Stack, output_id: str, path: str) -> None:
-    """Adds the output, unless the stack is deployed to a partition without a public console."""
+    """Adds a CloudFormation output with the URL of ``path`` in the AWS Management Console.
+
+    CloudFormation omits the output in an AWS partition that has no public console.
+    """
     is_in = {
         partition: Fn.condition_equals(Aws.PARTITION, partition) for partition in CONSOLE_HOSTS
     }

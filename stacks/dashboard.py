@@ -91,7 +91,7 @@ class StageDashboard(SectionedDashboard):
         must already exist.
         """
         settings = stage.settings
-        # Dashboards are global, so the same stage in two Regions needs two names.
+        # Include the Region in the default name, because all Regions share dashboard names.
         name = settings.dashboard_name or f"{stage.prefix}-{stack.region}"
         super().__init__(stack, "Dashboard", name=name)
         watched = list(consumers.values())

@@ -167,10 +167,11 @@ def _build_mapping_props(stage: StageConfig, kind: str, settings: ConsumerSettin
 def _names_for_position(
     stack: Stack, construct_id: str, function_name: str | None, mapping: MappingProps
 ) -> FunctionNames:
-    """Returns names with a suffix for the starting position, so each has its own function.
+    """Returns names with a suffix that gives each starting position a separate function.
 
-    A new position replaces the mapping. CloudFormation creates the new one first, and Lambda allows
-    only one mapping between a function and a source.
+    Changing the position replaces the mapping, and CloudFormation creates the new mapping before it
+    deletes the old one. Lambda allows only one mapping between a function and a source, so the new
+    mapping needs a new function.
     """
     suffixes = {"TRIM_HORIZON": "", "LATEST": "-latest"}
     suffix = suffixes.get(mapping.starting_position, f"-at-{mapping.starting_timestamp_s}")

@@ -59,7 +59,8 @@ def add_requirements_layer(
         raise SynthesisError(str(error)) from error
     if not packages:
         return None  # Lambda rejects an empty layer.
-    # Without a hash, the CDK would reuse this folder's asset from an earlier app in the process.
+    # Pass a hash of the contents. Otherwise, the CDK would reuse the asset that an earlier app in
+    # this process built from the same folder.
     code = lambda_.Code.from_asset(str(content), asset_hash=FileSystem.fingerprint(str(content)))
     layer = lambda_.LayerVersion(stack, layer_id, code=code, description=description)
     _describe_for_lab(layer, file, packages)
@@ -76,7 +77,8 @@ def _build_layer(stack: Stack, file: Path, content: Path, stage: StageConfig) ->
     remove_installer_files(content / SITE_PACKAGES)
     if packages and stage.settings.bytecode:
         interpreter = find_interpreter(RUNTIME.name)
-        # A package can contain templates that are not valid Python. The rest is still compiled.
+        # Ignore compilation errors, because a package can contain templates that are not valid
+        # Python. The other files are still compiled.
         with suppress(BundleError):
             compile_layer(content / "python", interpreter)
     for path in content.rglob("*"):

@@ -133,16 +133,18 @@ class Worker(Construct):
         return STATUS_PORT if self._worker.image == BUILT else 0
 
     def _build_health_check(self) -> ecs.HealthCheck:
-        """Returns a check that requests ``/health``, or tests for the process if it has no port.
+        """Returns a health check that requests ``/health`` from the worker's status port.
 
-        ECS runs the check inside the container, so the status port stays on loopback.
+        Without a status port, it checks only that the container's main process exists. ECS runs the
+        check inside the container, so the worker needs to listen only on the loopback address.
         """
         port = self._status_port
         probe = GET_HEALTH.format(port=port) if port else "import os; os.kill(1, 0)"
         return ecs.HealthCheck(
             command=["CMD", "python", "-c", probe],
             interval=Duration.seconds(30),
-            # The check shares a fraction of a vCPU with a worker that can be busy.
+            # Allow a long timeout, because the check shares a fraction of a vCPU with the worker,
+            # which can be busy.
             timeout=Duration.seconds(20),
             retries=3,
             start_period=Duration.seconds(120),
@@ -192,8 +194,8 @@ class Worker(Construct):
             *("--workers", str(worker.workers)),
             "--by-key",
             *("--leases", f"dynamodb:{self._leases.table_name}"),
-            # Omit the default start, because a worker logs a warning if existing leases override an
-            # explicit one.
+            # Omit --start for the default position, because a worker logs a warning if existing
+            # leases override an explicit --start.
             *(("--start", worker.start) if worker.start != "latest" else ()),
             *("--drain", str(worker.stop_timeout_s - RESERVE_S)),
             *("--on-failure", self._settings.policy),
@@ -209,9 +211,9 @@ class Worker(Construct):
         stream, consumer = self._orders.stream, self._orders.for_boto3
         statements = [(READ_STREAM, stream.stream_arn), (HOLD_LEASES, self._leases.table_arn)]
         if self._worker.source == "efo":
-            # Also allow the consumer's ARN with no timestamp and with any timestamp. Kinesis
-            # authorizes a lookup by name on the ARN without it, and a consumer that is registered
-            # again has a new one.
+            # A stream consumer's ARN ends in its creation time. Also allow the ARN without a time,
+            # which Kinesis uses to authorize a lookup by name. Allow any other time too, because
+            # the time changes when the consumer is registered again.
             arn_prefix = f"{stream.stream_arn}/consumer/{consumer.stream_consumer_name}"
             reason = "The wildcard matches only the creation time of one named stream consumer."
             acknowledge_wildcard(role, f"{arn_prefix}:*", reason)

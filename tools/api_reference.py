@@ -145,7 +145,8 @@ def _format_section(section: Any, hidden_names: tuple[str, ...]) -> str:
 
 
 def _format_attribute(attribute: Any) -> str:
-    # GitHub and MkDocs disagree on how to escape a pipe inside code in a table.
+    # Write each pipe as an HTML entity, because GitHub and MkDocs disagree on how to escape a pipe
+    # inside code in a table.
     kind = str(attribute.annotation or "").replace(" | ", "&#124;")
     text = attribute.docstring.value if attribute.docstring else ""
     return f"<code>{kind}</code> {text}" if kind else text

@@ -50,7 +50,7 @@ and would omit each description that contains it."""
 
 
 class Tofu:
-    """Runs OpenTofu on copies of the sources, with an environment that names only moto."""
+    """Runs OpenTofu on copies of the Terraform files, with moto as the only AWS endpoint."""
 
     def __init__(self, program: str, provider: Path, folder: Path, endpoint: str) -> None:
         self._program, self.folder, self._endpoint = program, folder, endpoint

@@ -64,7 +64,8 @@ def _format_rows(command: argparse.ArgumentParser, actions: list[argparse.Action
         value = formatter._format_args(action, action.dest.upper()) if action.nargs != 0 else ""
         usage = f"{', '.join(action.option_strings)} {value}".strip()
         required = " Required." if action.required and action.nargs not in ("?", "*") else ""
-        # GitHub and MkDocs disagree on how to escape a pipe inside code in a table.
+        # Replace each pipe with "or", because GitHub and MkDocs disagree on how to escape a pipe
+        # inside code in a table.
         usage = usage.replace("|", "` or `")
         yield f"| `{usage}` | {_format_sentence(formatter._expand_help(action))}{required} |"
 

@@ -35,7 +35,7 @@ def long_functions(package: Path) -> Iterator[str]:
 
 
 def import_graph(package: Path) -> dict[str, list[str]]:
-    """Return, for each module of the package, the other modules of it that it imports."""
+    """Map each module's name to the modules that it imports from the same package."""
     modules = _find_modules(package)
     return {
         name: sorted(_find_imports(name, path, modules) - {name}) for name, path in modules.items()

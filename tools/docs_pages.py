@@ -1,4 +1,7 @@
-"""MkDocs hooks that publish the top-level Markdown files and remove the test tags of blocks."""
+"""MkDocs hooks that publish the top-level Markdown files and remove test tags from code blocks.
+
+A test tag is the word after a code block's language, which only the documentation tests use.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ def on_files(files: Files, config: Any) -> Files:
     for page, source in PAGES.items():
         text = (ROOT / source).read_text(encoding="utf-8")
         text = text.replace("](docs/", "](")
-        text = re.sub(r"\[([^]]+)\]\([\w/]+\.py\)", r"\1", text)  # The site has no source files.
+        # Replace links to Python files with plain text, because the site has no source files.
+        text = re.sub(r"\[([^]]+)\]\([\w/]+\.py\)", r"\1", text)
         files.append(File.generated(config, page, content=text))
     return files
 

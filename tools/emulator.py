@@ -17,8 +17,8 @@ from typing import Any
 REQUIREMENTS = Path(__file__).with_name("emulator_requirements.txt")
 """The file that lists the emulator's packages.
 
-Every package is pinned, so that no new release can fail CI. The emulator runs functions in its own
-environment, which needs boto3 as Lambda's does.
+Every package is pinned, so that no new release can fail CI. The list includes boto3, because the
+emulator runs functions in its own Python environment and they expect Lambda to provide boto3.
 """
 ACCOUNT, REGION = "000000000000", "eu-west-1"
 START_TIMEOUT_S = 600

@@ -43,8 +43,11 @@ MUTATION_TESTS = (
     "tests/shardlane/consumer/contract/test_conditions_bite.py",
     "tests/shardlane/parking/test_every_condition.py",
 )
-"""These rerun other tests with a planted fault. They may import a test module as a whole, with
-``from package import test_module``, but not a name from it."""
+"""The test files that rerun other tests against deliberately broken code.
+
+These files may import a whole test module, with ``from package import test_module``, but may not
+import a name from a test module.
+"""
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,8 @@ RULES = (
             "shardlane.clock",
         ),
     ),
-    # The worker and the parking lot share rules with Lambda, but not its batch code.
+    # The worker and the parking lot share rules with the Lambda batch processor, but must not
+    # import the processor's own modules.
     *(
         Rule(
             f"{LIBRARY}/{name}",
@@ -170,7 +174,10 @@ def rule_for(path: Path, root: Path, rule: Rule) -> Rule:
 
 
 def _list_sources(folder: Path) -> list[Path]:
-    """Return the folder's Python files, except those in a function's virtual environment."""
+    """Return the Python files under ``folder``, skipping every ``.venv`` directory.
+
+    A Lambda function's folder can contain a virtual environment with third-party code.
+    """
     paths = folder.rglob("*.py")
     return sorted(path for path in paths if ".venv" not in path.relative_to(folder).parts)
 
@@ -191,7 +198,10 @@ def breaches(root: Path) -> Iterator[str]:
 
 
 def imports_of_tests(root: Path) -> Iterator[str]:
-    """Yield each import of a test module. ``RULES`` covers the folders that are not read here."""
+    """Yield a message for each import of a test module in ``tests``, ``bench`` or ``tools``.
+
+    In the other folders, ``RULES`` already forbids such imports.
+    """
     paths = [path for name in ("tests", "bench", "tools") for path in (root / name).rglob("*.py")]
     tests = {path.stem for path in paths if path.stem.startswith(TEST_PREFIXES)}
     for path in sorted(paths):

@@ -19,11 +19,15 @@ ROOT = Path(__file__).resolve().parent.parent
 REBUILD = ("--reinstall-package", "shardlane", "--reinstall-package", "shardlane-lab")
 """The options that make uv reinstall this repository's packages.
 
-Unlike pip, uv would otherwise keep its copies of the version and the constructs after they change.
+Unlike pip, uv would otherwise keep the installed version number and the installed copy of the CDK
+constructs after their sources change.
 """
 CLIENTS = ROOT / ".venv" / "clients"
-"""The clients have their own virtual environment. They need another botocore version, and in
-``.venv/bin`` the AWS CLI would hide the user's own."""
+"""The separate virtual environment for the third-party Kinesis clients.
+
+The clients need a different botocore version. They also include the AWS CLI, which would take
+precedence over the user's own ``aws`` command if it were installed in ``.venv/bin``.
+"""
 LOCK = "requirements-dev.txt"
 PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
 

@@ -88,7 +88,7 @@ OUTSIDE_THE_REFERENCE = (
         for name in ("mapping_config:Undocumented", "template:read_assembly")
     ),
 )
-"""The names that the lab's pages describe, and the paths that earlier releases documented."""
+"""The names in the lab's documentation, including the import paths of earlier releases."""
 
 PUBLIC_MEMBERS: dict[str, tuple[str, ...]] = {
     "BatchMetrics": (),
@@ -142,5 +142,8 @@ def is_public_member(class_name: str, name: str) -> bool:
 
 
 def source_path(path: str) -> str:
-    """Return where a name is in this repository. The constructs are renamed on installation."""
+    """Convert an installed import path to the corresponding import path in this repository.
+
+    The package ``stacks.constructs`` is installed under the name ``shardlane_cdk``.
+    """
     return path.replace("shardlane_cdk", "stacks.constructs")

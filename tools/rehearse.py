@@ -70,7 +70,8 @@ def default(folder: Path) -> None:
     check_invocation(stack_outputs["StandardFunctionName"], "bad-record.json", failed=[2])
     cdk(folder, *DESTROY, "--app", "cdk.out")
     check("the stack is deleted", outputs("shardlane-dev"), {})
-    # Ignore log groups, because a scheduled redrive that is still running can recreate its own.
+    # Ignore log groups, because a scheduled redrive that is still running can recreate its
+    # function's log group.
     kinds, after = before.keys() - {"assets", "logs"}, inventory()
     check("its resources are deleted", [kind for kind in kinds if after[kind] != before[kind]], [])
 
@@ -127,12 +128,17 @@ def example(folder: Path) -> None:
 
 
 def upgrade(folder: Path) -> None:
-    """Follows docs/migration/four-stack-app.md with data that the old release stored."""
+    """Deploys ``FOUR_STACK_RELEASE``, stores data with it, and upgrades it to the current app.
+
+    That old release split the app into four stacks. The upgrade follows the steps in
+    docs/migration/four-stack-app.md.
+    """
     write_app(folder, extract(FOUR_STACK_RELEASE, folder / "release"), FOUR_STACK_STAGE)
     cdk(folder, *DEPLOY)
     old = outputs("shardlane-old")
     payload = {"seq": 0, "sent_ms": 0, "scheduled_ms": 0}
-    large_payload = payload | {"fill": "x" * 400_000}  # That release stores this payload in S3.
+    # The old release stores a payload of this size in S3.
+    large_payload = payload | {"fill": "x" * 400_000}
     put(old["StreamName"], b"bad", json.dumps(large_payload).encode(), json.dumps(payload).encode())
     client("dynamodb").put_item(TableName=old["LeaseTableName"], Item=LEASE)
     wait_until(lambda: len(parked(old["StandardFunctionName"])) == 3)

@@ -26,7 +26,7 @@ def project_urls(url: str, tag: str) -> str:
 
 
 def with_absolute_links(readme: str, folder: str, url: str, tag: str) -> str:
-    """Return the README of ``folder`` with links to the files of that tag."""
+    """Return ``folder``'s README with each relative link replaced by the file's URL at ``tag``."""
 
     def absolute(link: re.Match[str]) -> str:
         path, mark, anchor = link["target"].partition("#")

@@ -10,7 +10,8 @@ SHIPPED_CDK_JSON = ROOT / "tests" / "shipped_cdk.json"
 COPIED = ("app.py", "shardlane_cdk.py", "stacks", "functions")
 """The paths that are copied instead of linked.
 
-The app finds ``cdk.json`` from the real path of its code, so a link would lead to the clone.
+The app looks for ``cdk.json`` relative to the real path of its code. With symbolic links, it would
+find the repository's ``cdk.json``, which the user may have edited.
 """
 OMITTED = ("cdk.json", "cdk.out", "out", "__pycache__")
 

@@ -1,6 +1,7 @@
 """The command-line arguments of the benchmark's readers.
 
-This module does not import the lab, which would take longer than the startup that is measured.
+This module does not import ``shardlane_lab``, because that import alone would take longer than the
+reader's startup, which the benchmark measures.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ import argparse
 REGION = "us-east-1"
 POLL_S = 0.2
 ENOUGH_BYTES_PER_S = 1e12
-"""Disables the reader's own 2 MiB/s limit, which would dominate the result on an unlimited
-server."""
+"""A rate high enough to disable the reader's own limit of 2 MiB/s.
+
+On a server without quotas, the benchmark would otherwise measure only that limit.
+"""
 
 
 def parser(description: str) -> argparse.ArgumentParser:

@@ -65,7 +65,8 @@ class Bare:
             for record in records:
                 if self._printed.record(record["SequenceNumber"], record["PartitionKey"]):
                     self._printed.flush()
-                    os._exit(0)  # The other threads are blocked on the network.
+                    # Exit without waiting for the other threads, which are blocked on the network.
+                    os._exit(0)
 
     def _list_shards(self) -> list[str]:
         return [

@@ -194,7 +194,7 @@ PEERS = (
     Peer("harlow", POLLING, ("go",), build_harlow, harlow),
     Peer("ruststream", POLLING, ("cargo",), build_ruststream, ruststream),
     Peer("lifion", POLLING, ("node",), find_lifion, lifion),
-    # Send frames 100 ms apart, because lifion loses frames that it reads together. With a gap of
-    # 5 ms, that happens on a busy machine.
+    # Send frames 100 ms apart, because lifion loses frames when one read returns several. On a busy
+    # machine, a gap of 5 ms is too short to prevent that.
     Peer("lifion", FAN_OUT, ("node",), find_lifion, lifion, frame_gap_ms=100.0),
 )

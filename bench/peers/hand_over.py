@@ -1,11 +1,11 @@
-"""Checks handovers on one lease table.
+"""Checks that one reader can continue from another reader's checkpoints in the same lease table.
 
 The first trial runs the Kinesis Client Library, then the shardlane worker, then the KCL again. The
 second stops and restarts shardlane's record processor on ``kcl-rs``.
 
 Each reader continues in the middle of a shard, and a shard is split during the trial. Every record
-must be read, each key must stay in order, and shardlane must not change other attributes of the
-table.
+must be read, each key must stay in order, and shardlane may change only the lease attributes in
+``OURS_TO_CHANGE``.
 """
 
 from __future__ import annotations

@@ -25,7 +25,8 @@ class Printer(RecordProcessorBase):  # type: ignore[misc]
         for record in batch.records:  # type: ignore[attr-defined]
             if printed.record(record.sequence_number, record.partition_key):
                 printed.flush()
-                os._exit(0)  # A graceful shutdown takes half a minute.
+                # Exit immediately, because a graceful shutdown takes half a minute.
+                os._exit(0)
         batch.checkpointer.checkpoint()  # type: ignore[attr-defined]
 
     def lease_lost(self, lease_lost_input: object) -> None:
@@ -50,6 +51,7 @@ Scheduler(
     record_processor_factory=Printer,
     region="us-east-1",
     initial_position="TRIM_HORIZON",
-    shard_sync_interval_millis=5_000,  # The default delays its start by up to a minute.
+    # Sync shards often, because the default interval delays startup by up to a minute.
+    shard_sync_interval_millis=5_000,
     **(POLLING if given.mode == "polling" else {"retrieval_mode": "FANOUT"}),
 ).run()

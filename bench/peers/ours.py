@@ -33,7 +33,8 @@ from shardlane.consumer import (
 
 
 def subscription(given: argparse.Namespace) -> Subscription:
-    # Get the pacing from a source, because a baseline commit has its class in another module.
+    # Copy the pacing from a Source instead of importing its class. This script also runs against
+    # older commits (--baseline), which define the class in another module.
     pacing = Source.polling(given.interval).pacing
     polling = Source(pacing=replace(pacing, bytes_per_s=ENOUGH_BYTES_PER_S))
     lease_store = DynamoDBLeaseStore(
@@ -93,7 +94,9 @@ class Handlers:
 
 
 def stop_with_input(subscription: Subscription) -> None:
-    while os.read(0, 1 << 16):  # Reading sys.stdin would hold its lock during shutdown.
+    # Read the file descriptor directly, because a read of sys.stdin would hold that object's lock
+    # while the interpreter shuts down.
+    while os.read(0, 1 << 16):
         pass
     subscription.stop()
 

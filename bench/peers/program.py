@@ -37,7 +37,9 @@ class Program:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._errors,
-            process_group=0,  # A new session would change the process's share of the CPU.
+            # Start a new process group but not a new session. Linux can divide CPU time by session,
+            # so a new session would change the reader's CPU share and skew the results.
+            process_group=0,
         )
         self._chunks: list[tuple[float, bytes]] = []
         self._cpu_at_first_s = self._cpu_s = 0.0

@@ -1,4 +1,7 @@
-"""CloudWatch alarms. ``runbooks`` has the first command and the runbook for each."""
+"""CloudWatch alarms for streams and their consumers.
+
+The ``runbooks`` module supplies each alarm's runbook and the command that an operator runs first.
+"""
 
 from __future__ import annotations
 
@@ -170,9 +173,10 @@ def _get_cfn_alarm(alarm: cloudwatch.Alarm) -> cloudwatch.CfnAlarm:
 
 
 def _counts_events(metric: cloudwatch.IMetric) -> bool:
-    """Returns whether the metric is a sum, or an expression that uses only sums.
+    """Returns whether the metric uses the ``Sum`` statistic, or combines only metrics that do.
 
-    An alarm on a sum returns to OK when the events stop, even if their records were lost.
+    Such a metric counts events, such as failures. Its alarm returns to OK when no new events occur,
+    so OK does not mean that the affected records were recovered.
     """
     if isinstance(metric, cloudwatch.MathExpression):
         return all(map(_counts_events, metric.using_metrics.values()))
@@ -217,10 +221,13 @@ class AlarmGroup(Construct):
         comparison: cloudwatch.ComparisonOperator = MORE_THAN,
         suffix: str | None = None,
     ) -> None:
-        """Adds an alarm that fires when the metric exceeds ``above`` in M out of N ``minutes``.
+        """Adds an alarm that, by default, fires when the metric exceeds the threshold ``above``.
 
-        Most metrics have data only while records arrive, so by default missing data is healthy.
-        ``suffix`` replaces ``what`` at the end of the alarm's name.
+        ``minutes=(3, 5)`` means that 3 of the last 5 data points must breach the threshold. Missing
+        data counts as healthy by default, because most metrics have data only while records arrive.
+
+        ``what`` is the alarm's short name. The full name ends in ``suffix`` if one is given, and
+        otherwise in ``what``.
         """
         name_suffix = suffix or what
         name = f"{prefix_of(Stack.of(self), self._props)}{self._subject}-{name_suffix}"
@@ -643,7 +650,10 @@ class StreamAlarms(AlarmGroup):
 
 
 class WorkerAlarms(AlarmGroup):
-    """Alarms on an application's workers. A metric's maximum is that of the worst process."""
+    """Alarms on an application's workers.
+
+    Each worker process publishes its own values, so a metric's maximum shows the worst process.
+    """
 
     def __init__(
         self,

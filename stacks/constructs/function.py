@@ -167,5 +167,8 @@ def reject_reserved(options: Mapping[str, Any], advice: Mapping[str, str]) -> No
 
 
 def retain_days(group: logs.LogGroup, days: int) -> None:
-    """Sets the retention on the L1 resource, because the L2 property takes an enumeration."""
+    """Sets the log group's retention in days.
+
+    The value is set on the CloudFormation resource, because ``LogGroup`` accepts only an enum.
+    """
     cast(logs.CfnLogGroup, group.node.default_child).retention_in_days = days

@@ -299,8 +299,9 @@ def _changes_key_policy(grant: iam.Grant) -> bool:
 def _set_state(resource: lambda_.CfnEventSourceMapping, paused: bool | None) -> None:
     """Disables or enables the mapping, or leaves its state unchanged if ``paused`` is ``None``.
 
-    An update without ``Enabled`` keeps the mapping's state. Resuming must therefore set it, and the
-    default must not, which would enable a mapping that an operator has disabled.
+    An update without ``Enabled`` keeps the mapping's state, so resuming must set that property.
+    With ``None``, the property is not set, so a deployment does not enable a mapping that an
+    operator has disabled.
     """
     if paused:
         resource.enabled = False

@@ -35,7 +35,12 @@ def add_package_check(function: lambda_.IFunction) -> None:
 
 @jsii.implements(IValidation)
 class ExtensionCheck:
-    """Checks the packages in the local code and layers of a function."""
+    """Checks at synthesis that the packages in a function's code and layers can run on Lambda.
+
+    It warns about compiled modules that the runtime cannot load and about an outdated Powertools.
+    It reports an error if the function exceeds Lambda's size limit. Only code and layers that come
+    from local files are checked.
+    """
 
     def __init__(self, function: lambda_.IFunction) -> None:
         self._function = function
@@ -64,7 +69,7 @@ class ExtensionCheck:
 
 @jsii.implements(IValidation)
 class BytecodeCheck:
-    """Checks that the functions which use a layer have the runtime of its bytecode."""
+    """Checks that a layer's bytecode was compiled for the runtime of each function that uses it."""
 
     def __init__(self, layer: lambda_.CfnLayerVersion, runtime: str) -> None:
         self._layer = layer
@@ -126,7 +131,7 @@ def _describe_glibc(wheels: list[Wheel], runtime: str) -> str | None:
 
 
 def is_old_powertools(version: str) -> bool:
-    """Returns whether shardlane requires a later version."""
+    """Returns whether this version of Powertools is older than shardlane requires."""
     return tuple(map(int, re.findall(r"\d+", version)[:2])) < MIN_POWERTOOLS
 
 
@@ -186,7 +191,8 @@ def _find_assets(function: lambda_.CfnFunction) -> list[Path]:
 def _uses_layer(function: lambda_.CfnFunction, layer: lambda_.CfnLayerVersion) -> bool:
     stack, owner = Stack.of(function), Stack.of(layer)
     reference = stack.resolve(layer.ref)
-    # An unused layer of another stack resolves to its logical ID, which this stack can also have.
+    # Rule out a layer of another stack that this stack does not use. Its reference resolves to a
+    # plain logical ID, which could match an unrelated resource in this stack.
     if owner.node.addr != stack.node.addr and reference == owner.resolve(layer.ref):
         return False
     return reference in (stack.resolve(function.layers) or ())

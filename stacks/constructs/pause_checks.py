@@ -60,9 +60,10 @@ class DeadAlarmCheck:
         )
 
     def _references_in(self, stack: Stack) -> list[str]:
-        """Returns the references to the alarm that ``stack`` uses, or all for its own stack.
+        """Returns the references to the alarm that ``stack`` uses.
 
-        A reference that another stack does not use resolves as it does in the alarm's stack.
+        For the alarm's own stack, all references are returned. The CDK rewrites a reference that
+        another stack uses, so a reference that resolves to the same value in both stacks is unused.
         """
         alarm_stack = Stack.of(self._alarm)
         return [

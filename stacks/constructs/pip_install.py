@@ -72,7 +72,9 @@ def clean(target: Path) -> None:
 
 def remove_installer_files(target: Path) -> None:
     """Removes the scripts, bytecode and installation records that pip wrote."""
-    shutil.rmtree(target / "bin", ignore_errors=True)  # Scripts contain the interpreter's path.
+    # Remove the scripts, because they contain the path of the local Python interpreter, which
+    # differs between machines.
+    shutil.rmtree(target / "bin", ignore_errors=True)
     for cache in list(target.rglob("__pycache__")):
         shutil.rmtree(cache)
     for folder in target.glob("*.dist-info"):

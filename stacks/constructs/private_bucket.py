@@ -25,7 +25,7 @@ class PrivateBucket(s3.Bucket):
             construct_id,
             encryption=s3.BucketEncryption.KMS if key else s3.BucketEncryption.S3_MANAGED,
             encryption_key=key,
-            # Without a bucket key, every object counts against the KMS request quota.
+            # Use an S3 Bucket Key with KMS, or every object counts against the KMS request quota.
             bucket_key_enabled=True if key else None,
             block_public_access=s3.BlockPublicAccess.BLOCK_ALL,
             object_ownership=s3.ObjectOwnership.BUCKET_OWNER_ENFORCED,

@@ -92,7 +92,8 @@ def _build_event(function: lambda_.IFunction, source_arn: str) -> dict[str, Any]
         "eventSource": "aws:kinesis",
         "eventVersion": "1.0",
         "eventName": "aws:kinesis:record",
-        # EventBridge inserts a unique ID, so an idempotency decorator cannot cache the request.
+        # EventBridge inserts a unique ID, so an idempotency decorator does not skip the request as
+        # a duplicate.
         "eventID": f"shardId-000000000000:{events.EventField.event_id}",
         "awsRegion": Aws.REGION,
         "invokeIdentityArn": function.role.role_arn if function.role else "",

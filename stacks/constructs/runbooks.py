@@ -79,7 +79,10 @@ def target_of(watched: Watched) -> str:
 
 
 def _extend_deadline_command(watched: Watched, retention_hours: int) -> str:
-    """Returns the command that raises the first limit that a backlog reaches."""
+    """Returns the command that gives a consumer more time before its backlog is lost.
+
+    The command raises the maximum record age or the stream's retention period, whichever is lower.
+    """
     if age_limit := AgeLimit.of(watched, retention_hours):
         return (
             f"aws lambda update-event-source-mapping --uuid {watched.mapping_id} "

@@ -45,7 +45,8 @@ class SharedFunction(Construct):
     @classmethod
     def of(cls, function: lambda_.IFunction) -> SharedFunction:
         function = unqualified(function)
-        # In Python, an imported function cannot be the scope of a construct.
+        # Create the construct under the stack, because in Python an imported function cannot be the
+        # scope of a construct.
         stack, name = function.stack, f"ShardlaneConsumers{function.node.addr}"
         return cast(SharedFunction, stack.node.try_find_child(name) or cls(stack, name, function))
 

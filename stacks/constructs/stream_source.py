@@ -9,8 +9,9 @@ from aws_cdk import Token
 from aws_cdk import aws_iam as iam
 from aws_cdk import aws_kinesis as kinesis
 
-# Lambda Developer Guide, "Process Amazon Kinesis Data Streams records with Lambda". ListStreams is
-# included because Lambda names it when it validates the role of a new mapping.
+# A function needs these IAM actions to read a stream (Lambda Developer Guide, "Process Amazon
+# Kinesis Data Streams records with Lambda"). ListStreams is included because Lambda lists it as
+# required when it validates the function's role for a new event source mapping.
 READ_STREAM = [
     "kinesis:DescribeStream",
     "kinesis:DescribeStreamSummary",

@@ -22,7 +22,8 @@ class Wheel(NamedTuple):
     name: str
     version: str
     glibc_minor: int
-    """The N of the oldest glibc 2.N that the package supports, or 0 if any runtime's will do."""
+    """The minor version of the oldest glibc that the package supports, such as 28 for glibc 2.28.
+    It is 0 if the package works with the glibc of every Lambda runtime."""
 
 
 def installed_wheels(asset: Path, runtime: str) -> Iterator[Wheel]:

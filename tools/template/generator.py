@@ -16,7 +16,10 @@ Json = dict[str, Any]
 
 HEAD = Path(__file__).with_name("head.yaml")
 MAX_INLINE_LENGTH = 140
-"""Shorter values are written in flow style, because the template must stay under 51,200 bytes."""
+"""The length limit for values that are written inline, in YAML's flow style.
+
+Flow style saves space, and the template must stay under 51,200 bytes.
+"""
 NO_VALUE = {"Ref": "AWS::NoValue"}
 LOGICAL_IDS = {
     "AWS::CloudWatch::Dashboard": "Dashboard",
@@ -45,7 +48,8 @@ PLACEHOLDERS = {
     "parked keys is 100": "parked keys is ${ParkedKeysThreshold}",
     "${LotTable}": "${Table}",
     "latency_metric=True": "LATENCY_METRIC=true",
-    ALARM_ARN_START: "${Alarm}",  # The dashboard lists every alarm, so this saves 2 KB.
+    # Abbreviate the prefix of alarm ARNs. The dashboard lists every alarm, so this saves 2 KB.
+    ALARM_ARN_START: "${Alarm}",
 }
 MAPPING_PARAMETERS = (
     "BatchSize",
@@ -104,8 +108,9 @@ def generate(polled: Json, pushed: Json) -> str:
         if name not in polling:
             resource["Condition"] = "HasFanOutMetrics"
         elif name != "Grants":
-            # The dead alarm switches on HasFanOutMetrics instead of FanOut, because a paused
-            # consumer has this alarm even where the fan-out metrics are unavailable.
+            # Select the variant of the `dead` alarm with HasFanOutMetrics instead of FanOut,
+            # because a paused consumer has this alarm even where the fan-out metrics are
+            # unavailable.
             condition = "HasFanOutMetrics" if name == "Alarmsdead" else "FanOut"
             resources[name] = _merge(condition, resource, polling[name])
     _parameterize_policy(resources["Grants"]["Properties"])

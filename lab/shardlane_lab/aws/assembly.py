@@ -83,7 +83,8 @@ def _read_cached_context(app: Path) -> dict[str, Any]:
 
 
 def _build_context_variables(context: Mapping[str, Any], outdir: Path) -> dict[str, str]:
-    """Passes a context that is too large for a variable in a file, as the CDK CLI does."""
+    """Passes the context in a file if it is too large for an environment variable, as the CDK CLI
+    does."""
     text = json.dumps(context)
     if len(text) <= MAX_VARIABLE_CHARACTERS:
         return {"CDK_CONTEXT_JSON": text}
@@ -94,7 +95,8 @@ def _build_context_variables(context: Mapping[str, Any], outdir: Path) -> dict[s
 
 @contextmanager
 def _lock_output(outdir: Path) -> Iterator[None]:
-    """Waits for other commands, because the CDK bundles each asset in a fixed temporary folder."""
+    """Waits until no other command is writing to ``outdir``. The CDK bundles each asset in a fixed
+    temporary folder, so concurrent runs would overwrite each other's files."""
     outdir.mkdir(parents=True, exist_ok=True)
     with (outdir / ".shardlane.lock").open("w") as lock:
         if sys.platform != "win32":

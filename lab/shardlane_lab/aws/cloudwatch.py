@@ -133,7 +133,8 @@ class CloudWatchFeed:
             await self.publish()
 
     async def publish(self) -> None:
-        """Returns when everything so far is published, including what another call is sending."""
+        """Publishes the buffered logs and metrics, and waits for any that another call is
+        sending."""
         async with self._publishing:
             lines, self._lines = self._lines, {}
             data, self._data = self._data, []

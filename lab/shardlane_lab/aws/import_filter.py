@@ -40,8 +40,8 @@ class ImportFilter:
             self._filter_distributions(PathFinder)
 
     def _has_added_folder(self) -> bool:
-        """Whether the function has extended ``sys.path``. On AWS, a folder such as ``/mnt/efs`` can
-        contain any package, so nothing is hidden then."""
+        """Whether the function has extended ``sys.path``. If so, no package is hidden, because on
+        AWS an added folder such as ``/mnt/efs`` can contain any package."""
         return not self._initial_path.issuperset(sys.path)
 
     def _filter_modules(self, finder: Any) -> None:

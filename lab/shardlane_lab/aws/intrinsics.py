@@ -136,9 +136,9 @@ class Resolver:
         except TemplateError:
             if kind not in (SECRET, SSM_PARAMETER):
                 raise
-            explicit_name = (
-                None  # The resource is skipped, but a function that refers to it still runs.
-            )
+            # Use a generated name. The lab skips this secret or parameter, but a function that
+            # refers to it must still run.
+            explicit_name = None
         generated_name = f"{stack.name}-{logical_id}"
         if kind == SECRET:  # The CDK's secret_name expects one hyphen in a generated name.
             generated_name = f"{stack.name.replace('-', '')}-{logical_id}"
@@ -377,5 +377,6 @@ def _find_in_map(stack: Stack, keys: Sequence[Any]) -> Any:
 
 
 def function_name_of(arn_or_name: str) -> str:
-    """The name of a function without its alias or version. All of them run the same code here."""
+    """Returns a function's name without its alias or version. Locally, every alias and version runs
+    the same code."""
     return arn_or_name.rpartition(":function:")[2].partition(":")[0]

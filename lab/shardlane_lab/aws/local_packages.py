@@ -28,7 +28,7 @@ from shardlane_lab.aws.sandbox import FunctionConfig
 from shardlane_lab.errors import LabError
 
 CACHE = Path("out/.local-packages")
-"""The period hides this folder from the search for edited sources."""
+"""The folder's name starts with a dot, so that ``edited_sources`` does not search it."""
 
 Layer = Mapping[str, Any]
 """The construct metadata that ``stacks/requirements_layer.py`` writes."""

@@ -146,7 +146,7 @@ RECOMMENDED = MappingConfig(
     event_count_metrics=True,
     on_failure="sqs",
 )
-"""The mapping of this repository's app. A test compares the two."""
+"""The mapping parameters of this repository's CDK app. A test checks that they match the app."""
 
 
 def mapping_config(properties: Mapping[str, Any]) -> MappingConfig:

@@ -100,7 +100,8 @@ class Handler(MotoRequestHandler):
 
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    """The headers and the body are separate writes, so Nagle's algorithm would add 40 ms."""
+    """Sends each write immediately. A response's headers and body are separate writes, and Nagle's
+    algorithm would delay the body by 40 ms, until the client acknowledges the headers."""
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
         """Does not log, because the client reports the status of its requests."""

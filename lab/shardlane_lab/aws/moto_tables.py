@@ -126,7 +126,7 @@ def _query(table: Table, *args: Any, **kwargs: Any) -> Any:
 
 
 def _read_page(table: Table, request: dict[str, Any]) -> list[Item]:
-    """Return the items of the requested page and one more, which shows that a page follows."""
+    """Return the requested page's items and one extra item, so that moto detects a next page."""
     backward = request["scan_index_forward"] is False
     partition = list(table.items.get(request["hash_key"], {}).values())
     items = {item.range_key.cast_value: item for item in partition}

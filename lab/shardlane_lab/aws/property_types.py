@@ -24,8 +24,8 @@ _BOOLEANS = (
 
 
 def typed(properties: Properties) -> dict[str, Any]:
-    """Returns the properties with numeric and Boolean strings converted, for those that the local
-    services use. Raises ``TemplateError`` for an invalid value."""
+    """Returns the properties with numeric and Boolean strings converted. Only properties that the
+    local services use are converted. Raises ``TemplateError`` for an invalid value."""
     return {name: _convert(name, value) for name, value in properties.items()}
 
 

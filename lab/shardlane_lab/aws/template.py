@@ -142,8 +142,8 @@ _VALUE_PROPERTIES = {
     SECRET: ("GenerateSecretString", "Name", "SecretString"),
     SSM_PARAMETER: ("Name", "Type", "Value"),
 }
-"""The properties that are read from a secret or parameter. Its value can refer to any resource, so
-one that cannot be resolved is skipped without an error."""
+"""The properties that are read from a secret or parameter. A secret or parameter whose value cannot
+be resolved is skipped without an error, because the value can refer to any resource."""
 _STREAM, _CONSUMER = "AWS::Kinesis::Stream", "AWS::Kinesis::StreamConsumer"
 _LAYER, _RULE = "AWS::Lambda::LayerVersion", "AWS::Events::Rule"
 _LOCAL_TYPES = (*BEHIND_MOTO, _STREAM, _CONSUMER, FUNCTION, MAPPING, _LAYER, _RULE, NESTED_STACK)

@@ -91,7 +91,8 @@ def _find_conditional_requirements(roots: Iterable[Path]) -> Iterator[str]:
 
 
 def _collect_distributions(names: Iterable[str]) -> dict[str, metadata.Distribution]:
-    """Returns the lab's distributions of these names and their dependencies, without extras."""
+    """Returns the named distributions that are installed in the lab's environment, and all of their
+    dependencies. Dependencies that only an extra requires are omitted."""
     distributions, pending = {}, list(names)
     while pending:
         with suppress(metadata.PackageNotFoundError):

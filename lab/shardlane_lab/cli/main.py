@@ -73,7 +73,8 @@ def _execute(args: argparse.Namespace) -> int:
     if platform.system() == "Windows" and _starts_services(args):
         raise LabError(f"`shardlane-lab {args.command}` requires Linux, macOS or WSL")
     report_ignored_options(args)
-    # Simulations run functions in this process, which shardlane must not take for Lambda's.
+    # Remove the variable by which shardlane detects Lambda. Simulations run handlers in this
+    # process, and on Lambda, shardlane may end the process when a handler times out.
     os.environ.pop("AWS_LAMBDA_RUNTIME_API", None)
     # A child process imports the CDK, so its import error would not reach the handler below.
     if args.command == "verify" and find_spec("aws_cdk") is None:

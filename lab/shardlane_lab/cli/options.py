@@ -75,8 +75,9 @@ def template(given: argparse.Namespace, context: Mapping[str, object] | None = N
     consumers = [deployed.function(mapping.function) for mapping in deployed.mappings]
     labels = {function.environment.get("LABEL") for function in consumers}
     if not {"lambda-standard", "lambda-efo"} <= labels:
-        # The experiment may need a consumer that was skipped, so raise the reason. It does not need
-        # one that was added to the measurement app, such as a function with a database.
+        # If a consumer was skipped, raise an error with the reason, because the experiment may need
+        # it. Ignore consumers that a user added to the measurement app, such as a function with a
+        # database, because experiments do not use them.
         deployed = read_assembly(folder)
     functions = (
         with_local_packages(function, folder) if "LABEL" in function.environment else function

@@ -52,8 +52,12 @@ OUTPUTS = (
 
 
 def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
-    """Reads the outputs of the stage's stack, or of the stacks that the four-stack app deployed.
-    Raises ``LabError`` naming a missing stack or output."""
+    """Returns the CloudFormation outputs of the stack ``shardlane-<stage>``.
+
+    If that stack does not exist, this reads ``shardlane-<stage>-stream`` and
+    ``shardlane-<stage>-consumers``, which the CDK app's older ``four-stacks`` layout creates.
+    Raises ``LabError`` with the name of a missing stack or output.
+    """
     name = f"shardlane-{stage}"
     stacks = existing_stacks(clients, name) or existing_stacks(
         clients, f"{name}-stream", f"{name}-consumers"
@@ -74,7 +78,8 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
 
 
 def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:
-    """Returns the stream consumers of other runs, which may be active or may have been killed."""
+    """Returns the names of the stream consumers that other runs registered. Such a run may still be
+    in progress, or may have been killed before it could clean up."""
     response = clients("kinesis").list_stream_consumers(StreamARN=outputs["StreamArn"])
     names = [consumer["ConsumerName"] for consumer in response["Consumers"]]
     return [name for name in names if name.startswith(f"{outputs['StreamName']}-run-")]
@@ -206,7 +211,8 @@ class AwsRun(InProcesses):
             name = consumer.efo_consumer
             if name and name.startswith(f"{self.stream}-run-"):
                 self.progress.say(f"registering stream consumer {name} for this run")
-                # Schedule the cleanup first, because the call can succeed and lose its response.
+                # Schedule the cleanup first, because the registration can succeed even if its
+                # response is lost.
                 stack.push_async_callback(asyncio.to_thread, self.deregister, name)
                 await self._register(name)
 
@@ -248,7 +254,8 @@ class AwsRun(InProcesses):
             await self.until_done(self.has_sent(await self.start_producer(stack)))
 
     async def _send_in_region(self) -> None:
-        """Sends the load in short consecutive parts, because an invocation cannot be canceled."""
+        """Sends the load with a series of short invocations of the load function. An invocation
+        cannot be canceled, so a long one would keep sending after the run was stopped."""
         plan = self.experiment.plan()
         records = plan.planned()
         start_ms = (await self._invoke({"clock": True}))["now_ms"] + AHEAD_MS
@@ -284,8 +291,8 @@ class AwsRun(InProcesses):
                         self.collector.sample({**values, "label": consumer.label})
 
     def _read_new_samples(self, consumer: ConsumerRecord, start_ms: float) -> list[dict[str, Any]]:
-        """Returns the new samples of this run. The query starts early, because ``start_ms`` can be
-        on a clock that is ahead of the log's."""
+        """Returns this run's new samples from a function's log. The query starts before
+        ``start_ms``, because the producer's clock can be ahead of the clock of CloudWatch Logs."""
         if consumer.label not in self._logs:
             group = self._outputs[f"{FUNCTIONS[consumer.kind]}LogGroupName"]
             since_ms = start_ms - MAX_CLOCK_SKEW_MS
@@ -295,8 +302,9 @@ class AwsRun(InProcesses):
         return [values for values in samples if self._is_from_this_run(values, start_ms)]
 
     def _is_from_this_run(self, sample: Mapping[str, Any], start_ms: float) -> bool:
-        """Whether the record was scheduled for the time that this run planned for its number. A
-        later send time proves nothing, because an earlier run may have used another clock."""
+        """Returns whether the sample's ``scheduled_ms`` is the time that this run planned for that
+        record number. A send time after ``start_ms`` would not be enough, because an earlier run
+        may have used a clock that was ahead."""
         if "scheduled_ms" not in sample or sample["seq"] not in self._planned_ms:
             return False
         return bool(abs(sample["scheduled_ms"] - start_ms - self._planned_ms[sample["seq"]]) < 1)

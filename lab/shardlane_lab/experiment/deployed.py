@@ -16,15 +16,18 @@ from shardlane_lab.errors import LabError
 PART_MS = 20_000
 """The duration of the part of the load that one invocation of the load function sends."""
 AHEAD_MS = 2_000
-"""The first record is due this long after the first call, so that a cold start delays nothing."""
+"""The delay from reading the load function's clock to sending the first record. It leaves time for
+a cold start, which would otherwise make the first records late."""
 OVERLAP_MS = 120_000
-"""Log events appear late and out of order, so a query starts this long before the newest one."""
+"""A log query starts this long before the newest event seen so far, because events appear late and
+out of order."""
 MAX_CLOCK_SKEW_MS = 300_000
 """Queries allow for this difference between the clocks of this machine and AWS."""
 
 
 def is_transient(error: BaseException | None) -> bool:
-    """Whether a request may succeed later. Missing permissions and expired credentials will not."""
+    """Returns whether a retry may fix the error. A retry cannot fix missing permissions or expired
+    credentials."""
     if isinstance(error, ClientError):
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         return status >= 500 or status == 429 or "Throttl" in get_error_code(error)
@@ -59,7 +62,7 @@ def invoke_load(clients: Clients, function: str, event: Mapping[str, Any]) -> An
 
 
 class LogTail:
-    """Returns each event of a log group that matches ``pattern`` once."""
+    """Reads the events of a log group that match ``pattern``, and returns each event only once."""
 
     def __init__(self, clients: Clients, group: str, start_ms: float, pattern: str) -> None:
         self._clients = clients

@@ -189,8 +189,10 @@ class FaultWindow(_Table):
         return self
 
     def rule(self) -> Fault:
-        """Converts the window to a rule of the local Kinesis. Raises ``ValueError`` if the fault
-        does not apply to the operation."""
+        """Returns the ``Fault`` that the local Kinesis injects from ``from_s`` until ``until_s``.
+
+        Raises ``ValueError`` if a fault of this ``kind`` cannot be injected into ``operation``.
+        """
         return Fault(**self.model_dump(exclude={"from_s", "until_s"}))
 
     def is_open(self, at_s: float) -> bool:

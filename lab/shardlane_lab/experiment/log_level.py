@@ -10,7 +10,8 @@ _LEVELS_ABOVE_INFO = ("WARN", "WARNING", "ERROR", "CRITICAL", "FATAL")
 
 
 def with_samples_logged(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return a function's environment variables, with a log level above ``INFO`` lowered to it."""
+    """Return a function's environment variables, with the log level set to ``INFO`` if it was
+    higher."""
     if _get_powertools_level(variables) in _LEVELS_ABOVE_INFO:
         return {**variables, _VARIABLE: "INFO"}
     return dict(variables)
@@ -35,5 +36,6 @@ def find_log_level_problems(configuration: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _get_powertools_level(variables: Mapping[str, str]) -> str:
-    """Return the level that Powertools reads from its variable, or else from its legacy one."""
+    """Return the log level that Powertools uses: ``POWERTOOLS_LOG_LEVEL`` if it is set, otherwise
+    the legacy ``LOG_LEVEL``, otherwise ``INFO``."""
     return (variables.get(_VARIABLE) or variables.get("LOG_LEVEL") or "INFO").upper()

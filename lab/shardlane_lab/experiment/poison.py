@@ -22,9 +22,9 @@ from shardlane_lab.incidents.simulation import (
 from shardlane_lab.metric import percentile
 
 Policy = Literal["none", "park", "stop", "powertools", "remedy"]
-"""The compared configurations. ``none`` is the ``park`` policy without a poison record.
-``powertools`` is Powertools' ``BatchProcessor``. ``remedy`` adds the usual advice to it: bisection,
-a few retries and an on-failure destination."""
+"""The configurations that are compared. ``none`` is the ``park`` policy without a poison record.
+``powertools`` is Powertools' ``BatchProcessor``. ``remedy`` is ``BatchProcessor`` with the commonly
+recommended mapping settings: bisection, a few retries and an on-failure destination."""
 
 REMEDY_RETRIES = BISECT_RETRIES
 

@@ -50,8 +50,8 @@ def local_environment(variables: Mapping[str, str]) -> dict[str, str]:
 class Process:
     """A child process, named by ``settings["label"]``, whose role is ``settings["kind"]``.
 
-    The child's events of the same names set ``ready`` and ``finished``. Its exit also sets
-    ``finished``.
+    ``ready`` is set when the child sends a "ready" event. ``finished`` is set when the child sends
+    a "finished" event or exits.
     """
 
     def __init__(self, settings: Mapping[str, Any], tell: Callable[..., object]) -> None:
@@ -146,8 +146,8 @@ def emit(event: str, **values: Any) -> None:
 
 
 def end_with_parent() -> None:
-    """Exits when standard input closes. The kernel closes it however the parent ends, so a killed
-    run leaves no child behind."""
+    """Makes this process exit when its standard input closes. The kernel closes that pipe even if
+    the parent is killed, so no child process outlives a run."""
 
     def wait() -> None:
         sys.stdin.buffer.read()

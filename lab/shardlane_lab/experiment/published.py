@@ -149,7 +149,8 @@ def extrapolations(
 
 
 def outside_measured_range(experiment: Experiment) -> list[str]:
-    """Returns the ``extrapolations`` of an experiment. A published round has none."""
+    """Lists the ways in which an experiment differs from the published measurement. The list is
+    empty for an experiment that reproduces a published round."""
     load, mapping = experiment.load, experiment.mapping
     consumers = [consumer for _, consumer in experiment.labels()]
     kinds = [consumer.kind for consumer in consumers]

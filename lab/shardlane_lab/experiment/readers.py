@@ -23,7 +23,7 @@ from shardlane_lab.experiment.record import GAUGE_EVERY_S, gauge_of
 from shardlane_lab.kinesis.errors import ServiceError
 
 if TYPE_CHECKING:
-    # A run's child processes should not spend time importing the model.
+    # Import the Kinesis model only for type checking, so that a run's child processes start faster.
     from shardlane_lab.kinesis.client import InProcessKinesis
 
 ACTIVE_WITHIN_S = 60.0
@@ -37,8 +37,8 @@ PASSING = ("ResourceInUseException", "LimitExceededException", "InternalFailureE
 
 
 class Client(Protocol):
-    """A Kinesis client with an SDK's retries. It raises ``ServiceError`` if they do not help, and
-    ``ConnectionError`` if the connection breaks."""
+    """A Kinesis client that retries as an SDK does. It raises ``ServiceError`` if a call still
+    fails after the retries, and ``ConnectionError`` if the connection breaks."""
 
     async def call(self, operation: str, request: Mapping[str, Any]) -> Mapping[str, Any]: ...
 
@@ -124,8 +124,8 @@ class Receiver:
         return recv_ms
 
     async def handle_in_turn(self, answered: Sequence[Mapping[str, Any]], shard_id: str) -> None:
-        """Handles records sequentially, as a plain loop does. A record counts as received when its
-        turn comes. Records that cannot be parsed are skipped."""
+        """Handles records one at a time, and skips those that cannot be parsed. A record's receive
+        time is the time at which its handling starts."""
         recv_ms = self.now_ms()
         for entry in answered:
             record = _parse_record(entry, shard_id)
@@ -218,8 +218,8 @@ class GetRecordsLoop:
                 self._iterators[child_id] = await self._get_iterator(child_id, "TRIM_HORIZON")
 
     async def _handle_poll_error(self, shard_id: str, error: ServiceError) -> None:
-        """Replaces an expired iterator. After a transient error, the next poll reuses the old
-        one."""
+        """Handles a ``GetRecords`` error. An expired iterator is replaced. After a transient error,
+        the next poll uses the same iterator again."""
         match error.code:
             case "ProvisionedThroughputExceededException":
                 self._receiver.tell("throttled", label=self._receiver.label)
@@ -354,7 +354,8 @@ class LibraryConsumer:
 
 
 class InProcessPort:
-    """A ``KinesisPort`` for the model. ``service_ms`` returns the service's epoch milliseconds."""
+    """A ``KinesisPort`` for the in-process Kinesis model. ``service_ms`` returns the model's
+    current time in epoch milliseconds."""
 
     def __init__(self, kinesis: InProcessKinesis, service_ms: Callable[[], float]) -> None:
         self._kinesis = kinesis
@@ -382,7 +383,7 @@ class InProcessPort:
 
 
 class InProcessEvents:
-    """An ``EventSource`` for a subscription to the model."""
+    """An ``EventSource`` for a fan-out subscription to the in-process Kinesis model."""
 
     def __init__(self, events: AsyncIterator[dict[str, Any]]) -> None:
         self._events = events

@@ -67,8 +67,11 @@ class Sample:
 
 
 def start_on_aws_ms(started_ms: float, samples: Iterable[Sample]) -> float:
-    """Converts a run's start from the producer's clock to that of AWS. The shortest time from send
-    to arrival is the difference between the clocks, plus the few milliseconds of a fast put."""
+    """Converts a run's start time from the producer's clock to the clock of AWS.
+
+    The offset between the clocks is estimated as the shortest time from send to arrival. That
+    estimate is too high only by the few milliseconds that the fastest put took.
+    """
     return started_ms + min((sample.send_to_arrival_ms for sample in samples), default=0.0)
 
 
@@ -297,8 +300,8 @@ def _make_natural_sort_key(folder: Path) -> list[tuple[int, str]]:
 
 
 class Journal:
-    """Saves a run while it is in progress, so that its samples survive however it ends. If the disk
-    fills up, the run continues without being saved."""
+    """Saves a run while it is in progress, so that its samples are kept even if the process is
+    killed. If the disk fills up, the run continues without being saved."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -264,8 +264,8 @@ async def play_events(
 
 
 def shipped_consumer(label: str, kind: Kind) -> ConsumerRecord:
-    """Returns a consumer with the resource names of the app's dev stage. Additional consumers of a
-    kind have numbered names."""
+    """Returns a consumer with the resource names that the CDK app uses in its dev stage. The second
+    and later consumers of a kind get a number at the end of those names."""
     number = label.removeprefix(kind)
     suffix = "" if number in ("", "-1") else number
     is_function = kind in MAPPING_KINDS

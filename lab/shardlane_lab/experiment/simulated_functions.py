@@ -38,8 +38,9 @@ _Function = Callable[[Any, Any], Any]
 
 
 def function_metrics(consumer: str, function: str, observer: Observer) -> BatchMetrics:
-    """Returns a publisher that passes metrics to ``observer`` with the dimensions that they have
-    in Lambda, where the function's name comes from the environment."""
+    """Returns a publisher that passes metrics to ``observer``, with the same dimensions as in
+    Lambda. The caller supplies the function's name, which in Lambda comes from an environment
+    variable."""
     by_consumer = dimensions(consumer=consumer)
 
     def write(line: str) -> None:

@@ -26,7 +26,8 @@ def check_volume(source: str, runs: Collection[Experiment], *, on_aws: bool) -> 
     remedy = "reduce seconds, load.rate_per_s, or the number of consumers or variants"
     check(samples, MAX_SAMPLES, "samples (records × consumers)", remedy)
     if on_aws:
-        # The other limits do not apply, because AWS stores the payloads and each call's metrics.
+        # Skip the remaining limits. They protect this machine's memory, and a run on AWS keeps
+        # neither the payloads nor the metrics of each call in memory.
         return
     for run in runs:
         payload_mib = run.record_count * run.load.record_bytes / 1024**2

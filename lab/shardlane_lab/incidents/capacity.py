@@ -19,8 +19,8 @@ class _Bucket:
     def refill(self, now_s: float) -> int:
         """Add the units that have accrued by ``now_s``, and return the available units.
 
-        An earlier time adds nothing, because one process's clock may be slightly ahead of the next
-        caller's.
+        Nothing is added if ``now_s`` is before the last refill. That can happen because each
+        simulated process has its own clock, and the clocks differ slightly.
         """
         if (due_refills := int(now_s * _REFILLS_PER_S) - self._refills) > 0:
             new_units = due_refills * self._units_per_s // _REFILLS_PER_S

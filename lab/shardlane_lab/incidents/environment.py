@@ -29,7 +29,7 @@ SLICE_S = 0.05
 
 
 class ProcessKilled(BaseException):
-    """Unwinds the code of an environment whose process has ended."""
+    """Raised inside a simulated function to stop its code when its process has ended."""
 
 
 class _SleepingSelector(selectors.SelectSelector):
@@ -55,7 +55,8 @@ class _EnvironmentLoop(asyncio.SelectorEventLoop):
 
 
 class ExecutionEnvironment:
-    """One process of a function. It is also the ``Clock`` and the Lambda context of its code."""
+    """One simulated process of a Lambda function. The function's code also uses this object as its
+    ``Clock`` and its Lambda context."""
 
     def __init__(self, timeout_s: float) -> None:
         self.is_alive = True
@@ -105,7 +106,7 @@ class ExecutionEnvironment:
         return Host(self.run, self.watch, MemoryNotes(), self.overlap, has_runtime=lambda: True)
 
     def wait_for_turn(self) -> None:
-        """Pause until every other process has reached this one's time."""
+        """Pause until the virtual time of every other process has caught up with this process."""
         self._sleep_until(self._now_s, slice_s=0.0)
 
     def _sleep_until(self, end_s: float, slice_s: float = SLICE_S) -> None:
@@ -126,7 +127,8 @@ class ExecutionEnvironment:
         self.sleep_s(seconds)
 
     def overlap(self, steps: Sequence[Callable[[], object]], threads: int) -> None:
-        """Run the steps one by one, in the time that they would take on this many threads.
+        """Run the steps one at a time, but advance virtual time as if they ran on ``threads``
+        threads.
 
         Other processes see the effects of all steps at once.
         """

@@ -186,7 +186,8 @@ def play_large(
         seed=seed,
         shards=incident.shards,
         interleaved=True,
-        # Schedule a redrive just before the fix, so that parked keys wait for the next one.
+        # Schedule a redrive just before the fix, so that parked keys must wait almost a full
+        # interval for the next redrive.
         first_redrive_s=(fixed_s - 5) % REDRIVE_INTERVAL_S,
     ) as simulation:
         catch_up_s = _send_until_caught_up(simulation, incident, fixed_s)

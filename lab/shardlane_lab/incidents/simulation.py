@@ -53,8 +53,8 @@ KEYED_MAPPING = replace(BISECTING_MAPPING, maximum_retry_attempts=2_000)
 
 _SILENT = logging.Logger("incident", logging.CRITICAL)
 _GC_THRESHOLDS = (100_000, 50, 1_000)
-"""The garbage collector's thresholds during a simulation. With Python's defaults, scanning the live
-records takes a quarter of a run."""
+"""The garbage collector's thresholds during a simulation. They make collections less frequent,
+because with Python's defaults a run spends a quarter of its time scanning live records."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -49,7 +49,7 @@ def token_bucket(per_s: float) -> SinkFactory:
 
 
 def fixed_windows(per_s: int) -> SinkFactory:
-    """Accepts the first ``per_s`` records of each second."""
+    """Returns a factory of sinks that accept only the first ``per_s`` records of each second."""
 
     def create(random: Random) -> Sink:
         accepted_counts, offset_s = Counter[int](), random.random()
@@ -86,12 +86,13 @@ def slow_responses(share: float, seconds: float) -> SinkFactory:
 
 
 def flapping(down_s: float, period_s: float) -> SinkFactory:
-    """Refuses connections for ``down_s`` in every ``period_s``."""
+    """Returns a factory of sinks that refuse connections for ``down_s`` in every ``period_s``."""
     return lambda random: _build_periodic_sink(down_s, period_s, random.uniform(0, period_s))
 
 
 def down_every_minute(down_s: float) -> SinkFactory:
-    """Refuses connections for ``down_s`` from the moment at which each scheduled redrive starts."""
+    """Returns a factory of sinks that refuse connections for ``down_s`` in every minute. Each
+    outage starts at the same moment as a scheduled redrive."""
     return lambda random: _build_periodic_sink(down_s, 60, 0)
 
 

@@ -1,7 +1,8 @@
 """The stream of a simulation, which remembers what happened to each record.
 
-The local Kinesis answers the control operations. Records bypass it, because its validation and
-limits cost more than the processor under test, and no incident reaches those limits.
+The local Kinesis handles only the control operations, and this module stores the records itself.
+Validating records and enforcing limits in the local Kinesis would take more time than the processor
+under test does, and no incident reaches those limits.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 RECORDS_PER_READ = 10_000
 _NUMBER_PREFIX = "49".ljust(44, "0")
 """The first 44 digits of every sequence number. The record's index supplies the other 12, which
-gives the usual length."""
+gives the usual 56 digits of a Kinesis sequence number."""
 
 
 @dataclass(eq=False, slots=True)
@@ -40,7 +41,7 @@ class SentRecord:
     discarded: bool = False
     """Whether the mapping sent it to the on-failure destination."""
     earlier: SentRecord | None = field(default=None, repr=False)
-    """The key's previous record. Handled records may have been left out of this chain."""
+    """The previous record with the same key. ``is_next`` moves this link past handled records."""
 
     def is_next(self) -> bool:
         """Return whether every earlier record of the key has been handled."""

@@ -56,7 +56,8 @@ class SimulatedTable:
         return _Client(self, environment)
 
     def request(self, now_s: float, method: str, *args: Any, **kwargs: Any) -> Any:
-        """Call a method of the store, or raise ``StoreUnavailable`` without any effect."""
+        """Call a method of the store. If the request is throttled, raise ``StoreUnavailable`` and
+        leave the store unchanged."""
         self.requests += 1
         if method in _READS:
             return self._read(now_s, method, args, kwargs)

@@ -1,4 +1,7 @@
-"""The KPL aggregate that a verification sends."""
+"""The Kinesis Producer Library (KPL) aggregate that a verification sends.
+
+An aggregate is one Kinesis record that contains several user records, which are called parts here.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ from shardlane.formats.aggregate import MAGIC
 from shardlane_lab.verify.plan import STOP_FAN_OUT
 
 AGGREGATE_KEY = "aggregate"
-"""The key of the aggregate and of every part, because Lambda can drop parts with another key."""
+"""The partition key of the aggregate and of all its parts. They share one key, because Lambda can
+drop a part whose key differs from the aggregate's."""
 PARTS = range(1_000_000, 1_000_250)
-"""The record numbers of the parts. They fill two and a half batches, and no other check expects
-them."""
+"""The record numbers of the parts. The parts fill two and a half batches. Only the check of the
+aggregate expects these numbers."""
 FAILING_PART = PARTS[140]
 """The part that fails once. It is in the second batch, and is neither the first nor the last record
 of either half of that batch."""
@@ -22,8 +26,12 @@ _FIRST_KEY_INDEX = b"\x08\x00"
 
 
 def build_aggregate() -> bytes:
-    """Returns the encoded KPL aggregate. One part fails once in the fan-out consumer with the
-    ``stop`` policy, because a consumer that parked the part would cause no retry."""
+    """Returns the encoded KPL aggregate, which tests how Lambda retries an aggregate.
+
+    ``FAILING_PART`` is marked to fail once in the ``STOP_FAN_OUT`` consumer. That consumer's
+    ``stop`` policy reports the failure to Lambda, which then retries. The ``park`` policy would
+    park the part instead, so Lambda would have nothing to retry.
+    """
     message = _encode_field(_KEY_TABLE_TAG, AGGREGATE_KEY.encode())
     for seq in PARTS:
         faults = {STOP_FAN_OUT: "once"} if seq == FAILING_PART else {}

@@ -143,7 +143,7 @@ class TemporaryStack:
         return sorted(self._transitions)
 
     def destroy(self) -> None:
-        """Deletes the stack and its assets, and leaves what remains in ``leftovers``."""
+        """Deletes the stack and its assets, and lists any remaining resources in ``leftovers``."""
         try:
             stack_leftovers = _try_delete(self._delete_stack, self._build_stack_leftover)
         except KeyboardInterrupt:  # Stop waiting, but make sure that the deletion has begun.
@@ -212,8 +212,9 @@ class TemporaryStack:
 
 
 def _build_cdk_command(assembly: Path) -> list[str]:
-    """Returns the command that runs the CDK CLI. npx prefers any installed CLI in the requested
-    version range, so the range starts at the assembly's minimum version."""
+    """Returns the command that runs the CDK CLI through npx. It requests at least the version that
+    the cloud assembly needs, because npx prefers any installed CLI in the requested version range,
+    even an old one."""
     version = json.loads((assembly / "manifest.json").read_bytes()).get("minimumCliVersion")
     return [NPX, "--yes", f"aws-cdk@^{version}" if version else "aws-cdk@latest", "--no-notices"]
 

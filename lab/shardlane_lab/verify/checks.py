@@ -24,8 +24,9 @@ from shardlane_lab.verify.plan import (
 )
 
 MAX_OUTAGE_KEYS = 15
-"""The maximum number of keys that the outage may park. The processor's parking credit allows about
-ten in three minutes, and a second execution environment allows a few more."""
+"""The maximum number of keys that may be parked during the scenario's outage. The processor's
+parking credit, which limits how many keys it parks, allows about ten in three minutes. A second
+execution environment allows a few more."""
 NOT_EXERCISED = re.compile(
     r"Exceeded|Throttles|DroppedEventCount|DestinationDeliveryFailures|FailedInvocations"
 )
@@ -219,7 +220,7 @@ def aggregate_survives_a_retry(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _list_parts(delivery: Delivery) -> list[int]:
-    """Returns the positions in the aggregate of a delivery's parts."""
+    """Returns the position in the aggregate of each part that the delivery contains."""
     return [PARTS.index(seq) for seq in delivery.records if seq in PARTS]
 
 

@@ -45,7 +45,7 @@ class Delivery:
     last_event: str
     """``end`` if the function returned, ``hang`` or ``crash`` if a record prevented that."""
     reported: int | None = None
-    """The record that a partial response reported."""
+    """The number of the record that the partial batch response reported as failed."""
     error: str = ""
     entry_count: int = 0
     """The number of entries in the Lambda event. An aggregate that Lambda did not unpack is one
@@ -91,7 +91,8 @@ class Evidence:
         return sorted(events, key=lambda event: event["at_ns"])
 
     def handled(self, label: str) -> dict[int, str]:
-        """Returns the records in the order of their first success, with the invocation's source."""
+        """Maps each handled record's number to the source of the invocation that first handled it,
+        such as ``mapping`` or ``schedule``. The entries are in the order of handling."""
         source_by_seq: dict[int, str] = {}
         for event in self.events(label):
             if event["probe"] == "handled" and event["seq"] < len(self.sent):
@@ -99,8 +100,9 @@ class Evidence:
         return source_by_seq
 
     def handled_parts(self) -> list[int]:
-        """Returns the aggregate's parts in the order of their first success. A resend does not
-        count, because it would hide a part that the mapping skipped."""
+        """Returns the aggregate's parts in the order in which they were first handled. Only
+        deliveries by the mapping count, because a part that was resent by a redrive would hide that
+        the mapping had skipped it."""
         successes = (
             event["seq"]
             for event in self.events(STOP_FAN_OUT)

@@ -13,7 +13,8 @@ PARK, PARK_FAN_OUT, SMALL = "Park", "ParkFanOut", "Small"
 STOP, STOP_FAN_OUT = "Stop", "StopFanOut"
 PARKING, STOPPING = (PARK, PARK_FAN_OUT), (STOP, STOP_FAN_OUT)
 MAIN = (*PARKING, *STOPPING)
-"""The consumers that must handle every record. The small one may never recover from a timeout."""
+"""The consumers that must handle every record. ``SMALL`` (128 MB, with a 3-second timeout) is
+excluded, because it may never recover from a timeout."""
 STOP_RETRIES = 3
 KEYS = 40
 
@@ -36,11 +37,11 @@ class Consumer:
 class Plan:
     timeout_s: int = 30
     stop_timeout_s: int = 30
-    """The timeout of the consumers with the ``stop`` policy. A slow record takes a quarter of
-    it."""
+    """The function timeout of the consumers with the ``stop`` policy. Handling a record with the
+    ``slow`` fault takes a quarter of this time."""
     burst: int = 30
-    """The number of records in a burst. It must fill the five invocations that the retry check
-    needs, at three slow records per invocation."""
+    """The number of records in a burst. The check of the retry limit needs a burst that takes at
+    least five invocations, and each invocation handles three slow records."""
     outage_s: float = 180
     rate_per_s: float = 2
     idle_s: float = 720
@@ -50,7 +51,8 @@ class Plan:
     """The longest time to wait for a condition. After that, the checks report what is missing."""
     poll_s: float = 10
     is_short: bool = False
-    """Whether to omit the crash, the small function and the alarms, which take minutes."""
+    """Whether to skip the parts of the verification that take minutes: the record that crashes a
+    function, the ``SMALL`` consumer, and the step that watches the alarms on an idle stream."""
 
     @property
     def consumers(self) -> dict[str, Consumer]:

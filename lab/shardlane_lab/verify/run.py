@@ -155,8 +155,8 @@ def _print_status(text: str) -> None:
 
 
 class _OutOfTime(BaseException):
-    """Raised when the time limit is reached. It is not an ``Exception``, which botocore would treat
-    as a failed request and retry."""
+    """Raised when the time limit is reached. It derives from ``BaseException``, because botocore
+    would treat an ``Exception`` as a failed request and retry that request."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Sends the faults to a running stack, repairs them as an operator would, and gathers evidence."""
+"""Triggers faults in a running stack, recovers as an operator would, and gathers evidence."""
 
 from __future__ import annotations
 
@@ -105,15 +105,16 @@ class Scenario:
         faults[4][PARK_FAN_OUT] = "bad"
         self._send(_plan_burst(plan.burst), faults)
 
-        # Send one record for every key first. These successes earn the processor's parking credit,
-        # which the outage then uses up.
+        # Send one record for every key before the outage. Each success earns the processor parking
+        # credit, which it needs to park keys. The outage then uses up that credit.
         self._send(_plan_burst(KEYS, keys=KEYS), {9: {PARK: "hang", SMALL: "hang"}})
         steady_load = LoadPlan(seconds=plan.outage_s, rate_per_s=plan.rate_per_s, keys=KEYS)
         faults = {index: {PARK_FAN_OUT: "outage"} for index, _ in enumerate(steady_load.planned())}
         faults[len(faults) - 1] |= dict.fromkeys(STOPPING, "bad")
         self._send(steady_load, faults)
 
-        # The crash follows the hang by more than a batch, so that their effects are separate.
+        # Send the record that crashes the function more than a batch after the record that hangs
+        # it, so that the effects of the two faults can be told apart.
         self._send(_plan_burst(plan.burst, keys=5), {} if plan.is_short else {11: {PARK: "crash"}})
         self._wait(lambda: all(map(self._has_read_all, PARKING)))
 
@@ -282,7 +283,9 @@ class Scenario:
         return not any(lots.values())
 
     def _resend(self, label: str) -> bool:
-        """Runs ``shardlane redrive --from-sqs``, and returns whether nothing is left to try."""
+        """Resends a consumer's discarded batches with ``shardlane redrive --from-sqs``, and returns
+        False. Returns True without resending if every record is handled or an earlier resend
+        failed."""
         exit_code, output = self._evidence.resent.get(label, (0, ""))
         if exit_code or self._has_handled_all(label):
             return True
