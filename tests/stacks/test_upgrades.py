@@ -71,7 +71,8 @@ def names(assembly, kind, name):
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_users_app_keeps_every_table_bucket_queue_and_mapping(released, release):
     before, after = released(release, "user"), released(release, "upgraded-user")
-    assert before.templates != after.templates
+    # The constructs synthesize the same template as in 0.12.
+    assert (before.templates == after.templates) is (release == "b77bba7")
     assert len(before.of_type("AWS::S3::Bucket")) == (2 if release == "1cff22f" else 1)
     assert lost(before, after) == conflicts(before, after) == []
     renamed = {"AWS::CloudWatch::Alarm"} if release == "1cff22f" else set()
