@@ -58,20 +58,23 @@ ALARM = Colour("--alarm", "#00fe30", "#b42318", "#ff8a80")
 """The color of alarm thresholds and of the poison key's records."""
 
 KINDS: Mapping[Kind, Colour] = {
-    "lambda-standard": Colour("--lambda-standard", "#00fe10", "#a32a9b", "#f0a0de"),
-    "lambda-efo": Colour("--lambda-efo", "#00fe11", "#1a56db", "#3f92ec"),
-    "boto3-efo": Colour("--boto3-efo", "#00fe12", "#128a5c", "#38d89b"),
-    "boto3-get-records": Colour("--boto3-get-records", "#00fe13", "#9c3410", "#e58b2e"),
-    "shardlane-efo": Colour("--shardlane-efo", "#00fe14", "#1e4647", "#b4fdec"),
-    "shardlane-polling": Colour("--shardlane-polling", "#00fe15", "#3e1703", "#f4ee3d"),
+    "lambda-standard": Colour("--lambda-standard", "#00fe10", "#1a56db", "#3f92ec"),
+    "lambda-efo": Colour("--lambda-efo", "#00fe11", "#b5460f", "#e58b2e"),
+    "boto3-efo": Colour("--boto3-efo", "#00fe12", "#a32a9b", "#f0a0de"),
+    "boto3-get-records": Colour("--boto3-get-records", "#00fe13", "#128a5c", "#38d89b"),
+    "shardlane-efo": Colour("--shardlane-efo", "#00fe14", "#3e1703", "#f4ee3d"),
+    "shardlane-polling": Colour("--shardlane-polling", "#00fe15", "#1e4647", "#b4fdec"),
 }
+"""The color of each kind of consumer. The app's dashboard draws polling first and fan-out second,
+so the functions have the first two colors of ``SERIES``, which are blue and orange as in
+CloudWatch."""
 SERIES = (
-    Colour("--series-1", "#00fe20", "#1a56db", "#5b9df0"),
+    Colour("--series-1", "#00fe20", "#1a56db", "#3f92ec"),
     Colour("--series-2", "#00fe21", "#b5460f", "#e58b2e"),
     Colour("--series-3", "#00fe22", "#128a5c", "#38d89b"),
     Colour("--series-4", "#00fe23", "#a32a9b", "#f0a0de"),
 )
-"""The colors, in order, of lines that do not represent consumers."""
+"""The colors, in order, of a dashboard's lines and of other lines without a consumer kind."""
 COLOURS = (PAPER, INK, MUTED, RULE, WASH, ALARM, *KINDS.values(), *SERIES)
 COLOUR_STYLE = (
     f":root {{ {' '.join(f'{colour.variable}: {colour.light};' for colour in COLOURS)} }}\n"
