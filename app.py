@@ -12,6 +12,7 @@ from aws_cdk import App
 from stacks import compat
 from stacks.acknowledged import acknowledge
 from stacks.config_file import ROOT, default_context
+from stacks.latency_only_stack import LatencyOnlyStack
 from stacks.order_latency_stack import OrderLatencyStack
 from stacks.stage import select_stage
 
@@ -21,6 +22,8 @@ def build(app: App, sources: Path = ROOT) -> None:
     stage = select_stage(app, sources)
     if stage.settings.layout == "four-stacks":
         stack = compat.add_four_stacks(app, stage)
+    elif stage.settings.layout == "latency-only":
+        stack = LatencyOnlyStack(app, stage.prefix, stage=stage)
     else:
         stack = OrderLatencyStack(app, stage.prefix, stage=stage)
     stage.warn_of_unused_context(stack)

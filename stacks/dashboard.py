@@ -12,6 +12,7 @@ from aws_cdk import aws_sqs as sqs
 from stacks.console_url import add_console_url
 from stacks.constructs.alarms import AlarmGroup
 from stacks.constructs.dashboard import (
+    GRAPH_WIDTH,
     WIDTH,
     SectionedDashboard,
     failure_graphs,
@@ -97,34 +98,30 @@ class StageDashboard(SectionedDashboard):
         watched = list(consumers.values())
         stream = watched[0].stream_name
         settings_by_label = {"lambda-standard": settings.standard, "lambda-efo": settings.efo}
-        labels = [label for label in consumers if label in settings_by_label]
-        self._add_section(
-            "Latency",
-            _arrival_to_receive_graph(settings, labels, ["p50"]),
-            _arrival_to_receive_graph(settings, labels, ["p99", "p90"]),
-            _send_to_arrival_graph(settings, labels),
-            iterator_age_graph(watched, LATENCY_WIDTH),
-            *_arrival_to_handler_graphs(watched),
-        )
-        self._add_section("Parking lot", *parking_graphs(watched))
+        measuring = {label: consumers[label] for label in consumers if label in settings_by_label}
+        processes_records = settings.layout != "latency-only"
+        self._add_section("Latency", *_latency_graphs(settings, measuring, watched))
+        if processes_records:
+            self._add_section("Parking lot", *parking_graphs(watched))
         self._add_section(
             "Invocations",
             _batch_size_graph(watched),
             _duration_graph(watched),
             _errors_graph(watched),
         )
-        self._add_section(
-            "Failures",
-            *(widget for consumer in watched for widget in failure_graphs(consumer)),
-            *queue_graphs(on_failure),
-        )
+        if processes_records:
+            self._add_section(
+                "Failures",
+                *(widget for consumer in watched for widget in failure_graphs(consumer)),
+                *queue_graphs(on_failure),
+            )
         self._add_section("Throttles", *throttle_graphs(stream, watched, fan_out))
         self._add_alarm_panel(
             [construct for construct in stack.node.find_all() if isinstance(construct, AlarmGroup)]
         )
         self._add_section("Throughput", *throughput_graphs(stream, watched, fan_out))
-        memory_mb = [settings_by_label[label].memory_mb for label in labels]
-        self._add_section("Cost", _cost_graph([consumers[label] for label in labels], memory_mb))
+        memory_mb = [settings_by_label[label].memory_mb for label in measuring]
+        self._add_section("Cost", _cost_graph(list(measuring.values()), memory_mb))
         if settings.worker.image:
             self._add_section("Workers", *_worker_graphs(stream, stage.worker_name))
         CfnOutput(stack, "DashboardName", value=name)
@@ -132,12 +129,23 @@ class StageDashboard(SectionedDashboard):
         add_console_url(stack, "DashboardUrl", path)
 
 
-def _arrival_to_receive_graph(
-    settings: StageSettings, labels: Sequence[str], percentiles: Sequence[str]
-) -> cloudwatch.GraphWidget:
-    lines = _latency_lines(settings, "ArrivalToReceive", labels, percentiles)
-    title = f"Arrival to receive (ms): {' and '.join(percentiles)}"
-    return graph(title, lines, width=LATENCY_WIDTH)
+def _latency_graphs(
+    settings: StageSettings, measuring: Mapping[str, Watched], consumers: Sequence[Watched]
+) -> list[cloudwatch.GraphWidget]:
+    """Returns the latency graphs. Only the test load has a send time to show."""
+    has_send_time = settings.payloads == "test-load"
+    width = LATENCY_WIDTH if has_send_time else GRAPH_WIDTH
+    graphs = [
+        graph(
+            f"Arrival to receive (ms): {' and '.join(percentiles)}",
+            _latency_lines(settings, "ArrivalToReceive", measuring, percentiles),
+            width=width,
+        )
+        for percentiles in (["p50"], ["p99", "p90"])
+    ]
+    if has_send_time:
+        graphs.append(_send_to_arrival_graph(settings, measuring))
+    return [*graphs, iterator_age_graph(consumers, width), *_arrival_to_handler_graphs(consumers)]
 
 
 def _arrival_to_handler_graphs(consumers: Sequence[Watched]) -> list[cloudwatch.GraphWidget]:
@@ -154,30 +162,30 @@ def _arrival_to_handler_graphs(consumers: Sequence[Watched]) -> list[cloudwatch.
 
 
 def _send_to_arrival_graph(
-    settings: StageSettings, labels: Sequence[str]
+    settings: StageSettings, measuring: Mapping[str, Watched]
 ) -> cloudwatch.GraphWidget:
     """Returns a graph of the time from sending a record to its arrival in the stream.
 
     Includes the average, because a fast producer clock makes the values negative, and CloudWatch
     then omits the percentiles.
     """
-    lines = _latency_lines(settings, "SendToArrival", labels, ["p99", "p50", "Average"])
+    lines = _latency_lines(settings, "SendToArrival", measuring, ["p99", "p50", "Average"])
     return graph("Send to arrival (ms)", lines, width=LATENCY_WIDTH, minimum=None)
 
 
 def _latency_lines(
-    settings: StageSettings, name: str, labels: Sequence[str], statistics: Sequence[str]
+    settings: StageSettings, name: str, measuring: Mapping[str, Watched], statistics: Sequence[str]
 ) -> list[cloudwatch.Metric]:
     return [
         metric(
             settings.metrics_namespace,
             name,
-            {"service": settings.service_name, "label": label},
+            {"label": label, "function": watched.function_name},
             label=label if len(statistics) == 1 else f"{label} {statistic.lower()}",
             statistic=statistic,
         )
         for statistic in statistics
-        for label in labels
+        for label, watched in measuring.items()
     ]
 
 

@@ -22,7 +22,12 @@ from stacks.stage import StageConfig
 
 LOAD_TIMEOUT_S = 900
 MAX_FUNCTION_NAME = 64
-_TEST_LOAD_FILTERS = '[{"data": {"sent_ms": [{"exists": true}]}}]'
+_ANY_PAYLOAD_NOTE = (
+    "With payloads set to any, the two measuring functions only time the stream's records. They "
+    "bypass record_handler in functions/order_latency, so any work that you added there is not "
+    "done. If standard.mapping.filters or efo.mapping.filters still selects the test load, remove "
+    "that filter, because it hides your real records from the measurement."
+)
 _RESERVED_ARGUMENTS = RESERVED_ARGUMENTS | {
     "code": "Put the code in the function's folder.",
     "handler": "Define lambda_handler in the folder's handler.py.",
@@ -76,6 +81,9 @@ def add_latency_consumer(
             "LOG_KEYS": str(settings.log_keys).lower(),
             "POWERTOOLS_METRICS_NAMESPACE": stage.settings.metrics_namespace,
             "POWERTOOLS_LOG_LEVEL": settings.log_level,
+            "PAYLOADS": stage.settings.payloads,
+            # By default, glibc keeps a heap for each thread, and full batches then exceed 128 MB.
+            "MALLOC_ARENA_MAX": "1",
         },
     )
     consumer = KeyedConsumer(
@@ -90,8 +98,10 @@ def add_latency_consumer(
         redrive_every_min=stage.settings.redrive_every_min,
         paused=settings.paused,
     )
-    if stage.settings.stream_arn and mapping.policy is Policy.PARK and not mapping.filters:
-        _note_other_producers(consumer, kind)
+    if stage.settings.payloads == "any":
+        Annotations.of(stack).add_info(_ANY_PAYLOAD_NOTE)
+    elif stage.settings.stream_arn and mapping.policy is Policy.PARK and not mapping.filters:
+        _note_other_producers(consumer)
     CfnOutput(stack, f"{name}FunctionName", value=function.function.function_name)
     CfnOutput(stack, f"{name}LogGroupName", value=function.log_group.log_group_name)
     CfnOutput(stack, f"{name}MappingId", value=consumer.mapping_id)
@@ -174,15 +184,14 @@ def _build_mapping_props(stage: StageConfig, kind: str, settings: ConsumerSettin
         raise SettingsError(message) from error
 
 
-def _note_other_producers(consumer: KeyedConsumer, kind: str) -> None:
+def _note_other_producers(consumer: KeyedConsumer) -> None:
     Annotations.of(consumer).add_info(
         "stream_arn attaches an existing stream, and the shipped handler in "
         "functions/order_latency rejects other producers' payloads. With policy park, this "
         "consumer stores all of them in the parking table, where DynamoDB charges for writes and "
-        f"storage. If you use that handler, set {kind}.mapping.filters to {_TEST_LOAD_FILTERS}, so "
-        "that it receives only the test load. Synthesis then warns that the filter discards "
-        "records that are not JSON, which is intended here. Remove the filter when you replace the "
-        "handler, or your own records never reach it."
+        "storage. If you use that handler, set payloads to any, which times every record and "
+        "stores none. To only measure the stream, deploy the measure stage instead. See "
+        "docs/getting-started/measure.md."
     )
 
 

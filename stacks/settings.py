@@ -5,8 +5,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
+from operator import attrgetter
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, ValidationError, model_validator
@@ -25,6 +27,16 @@ OF_A_NEW_STREAM = (
     "max_record_kib",
     "warm_throughput_mibps",
 )
+_LATENCY_ONLY_VALUES = {
+    "payloads": "any",
+    "load": False,
+    "worker.image": None,
+    "parking_table": None,
+    "payload_bucket": False,
+    "on_failure": "queue",
+}
+"""The values that the ``latency-only`` layout requires, so that it cannot write, process or store
+the stream's records, or redrive those of another stack."""
 
 
 def _text_field(pattern: str, description: str) -> Any:
@@ -135,9 +147,12 @@ class WorkerSettings(Validated):
 
 
 class StageSettings(Validated):
-    layout: Literal["single-stack", "four-stacks"] = "single-stack"
+    layout: Literal["single-stack", "four-stacks", "latency-only"] = "single-stack"
     removal: Literal["destroy", "retain"] = "retain"
     policy: Literal["park", "stop", "drop"] = "park"
+    payloads: Literal["test-load", "any"] = "test-load"
+    """With ``any``, the two measuring functions only time the stream's records. Those records
+    bypass ``record_handler``, including any work that you added to it."""
     architecture: Literal["arm64", "x86_64"] = "arm64"
     bytecode: bool = False
     key_arn: KeyArn = None
@@ -151,7 +166,7 @@ class StageSettings(Validated):
     stream_retention_hours: Annotated[int, Field(ge=24, le=8_760)] = 24
     stream_arn: StreamArn = None
     """An existing stream. The app's handler rejects other producers' payloads, so ``park`` stores
-    all of them, at a cost, unless the mappings have filters."""
+    all of them, at a cost, unless ``payloads`` is ``any``."""
     lambda_efo_consumer_name: StreamName = None
     boto3_efo_consumer_name: StreamName = None
 
@@ -180,6 +195,17 @@ class StageSettings(Validated):
     late_after_s: Annotated[int, Field(ge=1, le=604_800)] = 60
     parked_after_s: Annotated[int, Field(ge=1, le=604_800)] = 3_600
     parked_keys_threshold: Annotated[int, Field(ge=1)] = 100
+
+    @model_validator(mode="after")
+    def _check_layout(self) -> Self:
+        if self.layout == "latency-only":
+            for name, required in _LATENCY_ONLY_VALUES.items():
+                if (value := attrgetter(name)(self)) != required:
+                    raise ValueError(
+                        f"{name} must be {json.dumps(required)} with the layout latency-only, got "
+                        f"{json.dumps(value)}. See docs/getting-started/measure.md."
+                    )
+        return self
 
     @model_validator(mode="after")
     def _check_stream(self) -> Self:

@@ -30,8 +30,13 @@ class StageConfig:
 
     @property
     def prefix(self) -> str:
-        """The name of the stack, which is also the start of other default names."""
-        return f"shardlane-{self.name}"
+        """The name of the stack, which is also the start of other default names.
+
+        The ``latency-only`` layout has a suffix. Otherwise, choosing it for a deployed stage would
+        update that stack, and remove its stream and its other consumers.
+        """
+        suffix = "-latency" if self.settings.layout == "latency-only" else ""
+        return f"shardlane-{self.name}{suffix}"
 
     @property
     def worker_name(self) -> str:

@@ -21,6 +21,7 @@ class OrderStream(Construct):
         *,
         key: kms.IKey | None,
         removal: RemovalPolicy,
+        with_spare_consumer: bool = True,
     ) -> None:
         super().__init__(scope, construct_id)
         if settings.stream_arn is None:
@@ -30,7 +31,8 @@ class OrderStream(Construct):
                 self, "Stream", stream_arn=settings.stream_arn, encryption_key=key
             )
         self.for_lambda = self._add_stream_consumer("lambda", settings.lambda_efo_consumer_name)
-        self.for_boto3 = self._add_stream_consumer("boto3", settings.boto3_efo_consumer_name)
+        if with_spare_consumer:
+            self.for_boto3 = self._add_stream_consumer("boto3", settings.boto3_efo_consumer_name)
         CfnOutput(Stack.of(self), "StreamName", value=self.stream.stream_name)
         CfnOutput(Stack.of(self), "StreamArn", value=self.stream.stream_arn)
 

@@ -73,7 +73,31 @@ def default(folder: Path) -> None:
     check_invocation(stack_outputs["EfoFunctionName"], "efo.json", failed=[])
     check_bad_record_is_parked(stack_outputs["StandardFunctionName"])
     cdk(folder, *DESTROY, "--app", "cdk.out")
-    check("the stack is deleted", outputs("shardlane-dev"), {})
+    check_deleted("shardlane-dev", before)
+
+
+def measure(folder: Path) -> None:
+    """Deploys the measure stage on an existing stream, and destroys it without its ARN."""
+    copy_shipped_app(folder)
+    stream, stage = "measured-orders", ("-c", "stage=measure")
+    arn = f"arn:aws:kinesis:{REGION}:{ACCOUNT}:stream/{stream}"
+    client("kinesis").create_stream(StreamName=stream, ShardCount=1)
+    put(stream, b'{"id": 1}', b"\xff")
+    before, records = inventory(), sequence_numbers(stream)
+    cdk(folder, *DEPLOY, *stage, "-c", f"stream_arn={arn}")
+    for kind in ("Standard", "Efo"):
+        function = outputs("shardlane-measure")[f"{kind}FunctionName"]
+        check_invocation(function, "bad-record.json", failed=[])
+        check("it parks nothing", parked(function), [])
+    cdk(folder, *DESTROY, *stage)
+    check_deleted("shardlane-measure", before)
+    check("the stream keeps its records", sequence_numbers(stream), records)
+    consumers = client("kinesis").list_stream_consumers(StreamARN=arn)["Consumers"]
+    check("no stream consumer remains", consumers, [])
+
+
+def check_deleted(stack: str, before: dict[str, set[str]]) -> None:
+    check("the stack is deleted", outputs(stack), {})
     # Ignore log groups, because a scheduled redrive that is still running can recreate its
     # function's log group.
     kinds, after = before.keys() - {"assets", "logs"}, inventory()
@@ -350,18 +374,22 @@ def redrive_skipping_first(function: str) -> Any:
     return response["shardlane"]["redrive"]["keys"][key_hash]["handled"]
 
 
-def stored(stage: Outputs) -> dict[str, list[Any]]:
+def sequence_numbers(stream: str) -> list[str]:
     iterator = client("kinesis").get_shard_iterator(
-        StreamName=stage["StreamName"],
+        StreamName=stream,
         ShardId="shardId-000000000000",
         ShardIteratorType="TRIM_HORIZON",
     )
     records = client("kinesis").get_records(ShardIterator=iterator["ShardIterator"])["Records"]
+    return [record["SequenceNumber"] for record in records]
+
+
+def stored(stage: Outputs) -> dict[str, list[Any]]:
     objects = client("s3").list_objects_v2(
         Bucket=stage["ParkingBucketName"], Prefix=f"shardlane/{stage['StandardParkingConsumer']}/"
     )
     return {
-        "stream": [record["SequenceNumber"] for record in records],
+        "stream": sequence_numbers(stage["StreamName"]),
         "parked": parked(stage["StandardFunctionName"]),
         "s3": [item["Key"] for item in objects.get("Contents", ())],
         "leases": client("dynamodb").scan(TableName=stage["LeaseTableName"])["Items"],
@@ -387,7 +415,7 @@ def check(claim: str, actual: object, expected: object) -> None:
 def main() -> None:
     parts = {
         function.__name__: function
-        for function in (default, example, update, upgrade, stages, verification)
+        for function in (default, measure, example, update, upgrade, stages, verification)
     }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=parts, nargs="+", help="run only these parts")

@@ -4,21 +4,27 @@ source mapping, and behind one with enhanced fan-out.
 Records are processed in order for each partition key. Each record adds an entry to a latency log
 line and, unless it is redriven or resent, publishes two metric values. A record fails if its
 payload lacks ``seq`` or ``sent_ms``, and the reason is logged.
+
+With the stage setting ``"payloads": "any"``, records from the stream are only timed. They bypass
+``record_handler``, so any work that you add there is not done for them.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from aws_lambda_powertools import Logger, Metrics
 from aws_lambda_powertools.metrics import MetricUnit
+from aws_lambda_powertools.metrics.provider.cloudwatch_emf.constants import MAX_METRICS
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
-from shardlane import BadEvent, KeyedBatchProcessor, Record, failure_policy
+from shardlane import BadEvent, BadRecord, KeyedBatchProcessor, Record, failure_policy
 from shardlane.clock import SystemClock
 from shardlane.measurement.latency import (
     MESSAGE,
+    LoadPayload,
     are_redriven,
     load_payload_of,
     log_fields_of,
@@ -30,6 +36,10 @@ LABEL = os.environ.get("LABEL") or "order-latency"
 """The name of this consumer in samples and metric dimensions, such as ``lambda-efo``."""
 LOG_KEYS = os.environ.get("LOG_KEYS") == "true"
 """Whether to log partition keys, which can contain personal data."""
+ANY_PAYLOAD = os.environ.get("PAYLOADS") == "any"
+"""Whether records from the stream are timed without being processed."""
+MAX_SEND_TO_ARRIVAL_MS = 365 * 86_400_000
+"""A larger difference means that ``sent_ms`` is not a time in epoch milliseconds."""
 
 # Powertools reads the service name and the log level from environment variables.
 logger = Logger(location=None)
@@ -56,12 +66,18 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     if not records:
         return {"batchItemFailures": []}
 
-    samples: list[dict[str, Any]] = []
     redriven = are_redriven(records)
+    # Redrives and resends stay strict, because accepting such a record deletes its stored copy.
+    if ANY_PAYLOAD and not redriven:
+        publish_arrivals(records, invoked_ms)
+        return {"batchItemFailures": []}
+
+    samples: list[dict[str, Any]] = []
 
     def record_handler(record: Record) -> None:
+        # With "payloads": "any", no record from the stream reaches this function.
         called_ms = clock.wall_ms()
-        payload = load_payload_of(record)
+        payload = parse_test_load(record)
         # An experiment with a slow handler also measures the wait within the batch.
         recv_ms = called_ms if payload.handle_ms else invoked_ms
         sample = sample_of(
@@ -78,6 +94,40 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     return response
 
 
+def parse_test_load(record: Record) -> LoadPayload:
+    """Returns the payload of a test record, or raises a ``BadRecord`` that names the setting."""
+    try:
+        return load_payload_of(record)
+    except BadRecord as error:
+        advice = (
+            '"payloads": "any" does not apply to redriven or resent records'
+            if ANY_PAYLOAD
+            else 'to time other payloads, set "payloads": "any" in the stage'
+        )
+        raise BadRecord(f"{error}; {advice}") from error
+
+
+def publish_arrivals(records: list[dict[str, Any]], recv_ms: float) -> None:
+    """Publishes the latency of each Kinesis record, without reading its payload or key."""
+    try:
+        # The parts of an aggregate share a sequence number. Count them once, because only a fan-out
+        # mapping unpacks them.
+        latencies_ms = {
+            kinesis["sequenceNumber"]: recv_ms - kinesis["approximateArrivalTimestamp"] * 1000
+            for kinesis in (entry["kinesis"] for entry in records)
+        }
+        source = {"label": LABEL, "shard_id": str(records[0].get("eventID", "")).partition(":")[0]}
+    except (KeyError, TypeError) as error:
+        raise BadEvent(
+            "a record lacks kinesis.sequenceNumber or a numeric approximateArrivalTimestamp; "
+            "expected an event from a Kinesis mapping"
+        ) from error
+    # CloudWatch computes no percentiles for a period that has a negative value.
+    values_ms = [max(0, round(latency_ms)) for latency_ms in latencies_ms.values()]
+    logger.info(MESSAGE, extra={"max_arrival_to_receive_ms": max(values_ms), MESSAGE: source})
+    publish_metrics({"ArrivalToReceive": values_ms})
+
+
 def publish_samples(samples: list[dict[str, Any]]) -> None:
     """Writes log lines and embedded metrics to standard output, which Lambda sends to
     CloudWatch."""
@@ -86,14 +136,33 @@ def publish_samples(samples: list[dict[str, Any]]) -> None:
         logger.info(MESSAGE, extra=summarize_line(fields) | {MESSAGE: fields})
     # The delay of a redriven or resent record measures the incident, and not the stream.
     from_stream = [sample for sample in samples if not sample["redriven"]]
-    for sample in from_stream:
-        # Each value compares the clocks of two machines, so it can be negative.
-        for name, start_ms, end_ms in (
-            ("ArrivalToReceive", sample["arrival_ms"], sample["recv_ms"]),
-            ("SendToArrival", sample["sent_ms"], sample["arrival_ms"]),
-        ):
-            metrics.add_metric(name, MetricUnit.Milliseconds, end_ms - start_ms)
-    if from_stream:
+    # Each value compares the clocks of two machines, so it can be negative.
+    to_receive_ms = [sample["recv_ms"] - sample["arrival_ms"] for sample in from_stream]
+    to_arrival_ms = [sample["arrival_ms"] - sample["sent_ms"] for sample in from_stream]
+    plausible_ms = [value for value in to_arrival_ms if abs(value) <= MAX_SEND_TO_ARRIVAL_MS]
+    if omitted := len(to_arrival_ms) - len(plausible_ms):
+        logger.warning(
+            "SendToArrival omits %d of %d records, whose sent_ms is more than a year from their "
+            "arrival; sent_ms must be in epoch milliseconds, not seconds",
+            omitted,
+            len(to_arrival_ms),
+        )
+    publish_metrics({"ArrivalToReceive": to_receive_ms, "SendToArrival": plausible_ms})
+
+
+def publish_metrics(values_ms: Mapping[str, Sequence[float]]) -> None:
+    """Publishes each metric's values, with at most 100 in a line.
+
+    It passes whole lists to Powertools, because ``add_metric`` formats all earlier values on every
+    call.
+    """
+    for start in range(0, max(map(len, values_ms.values())), MAX_METRICS):
+        for name, values in values_ms.items():
+            if chunk := values[start : start + MAX_METRICS]:
+                metrics.metric_set[name] = {"Unit": MetricUnit.Milliseconds.value, "Value": chunk}
+        # Stages can share a service and a label, so the dashboard uses this second dimension set.
+        if function := os.environ.get("AWS_LAMBDA_FUNCTION_NAME"):
+            metrics.add_dimensions(label=LABEL, function=function)
         metrics.flush_metrics()
 
 

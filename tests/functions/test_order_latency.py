@@ -6,116 +6,29 @@ The lab runs the same function in the real runtime client.
 from __future__ import annotations
 
 import base64
-import importlib.util
-import io
-import itertools
 import json
 import subprocess
 import sys
-from contextlib import redirect_stdout
-from pathlib import Path
-from types import ModuleType
+from collections import Counter
 from typing import Any
 
 import pytest
 from moto.dynamodb.responses import DynamoHandler
 
 from shardlane import BadEvent
-from shardlane.measurement.latency import samples_in_text
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
 from shardlane_cli.redrive.on_failure import mark_unordered
+from shardlane_lab.aws.cloudwatch import embedded_data
+from shardlane_lab.metric import dimensions
+from tests.functions.order_latency import ENVIRON, NOW_MS, ROOT, Function, Output, event
 from tests.shardlane.parking.lots import TABLE, dynamodb_store
-from tests.support.entries import Context
-
-ROOT = Path(__file__).parents[2]
-HANDLER = ROOT / "functions" / "order_latency" / "handler.py"
-EVENTS = ROOT / "tests" / "events"
-NOW_MS = 1_780_000_000_500.0
-_numbers = itertools.count()
-
-
-class FixedClock:
-    def __init__(self) -> None:
-        self.now_ms = NOW_MS
-        self.slept_s: list[float] = []
-
-    def wall_ms(self) -> float:
-        return self.now_ms
-
-    def sleep_s(self, seconds: float) -> None:
-        self.slept_s.append(seconds)
-
-
-def load(environ: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    for name, value in environ.items():
-        monkeypatch.setenv(name, value)
-    spec = importlib.util.spec_from_file_location("order_latency_handler", HANDLER)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-ENVIRON = {
-    "FAILURE_POLICY": "stop",
-    "LABEL": "lambda-efo",
-    "WORKERS": "1",
-    "LOG_KEYS": "false",
-    "POWERTOOLS_METRICS_NAMESPACE": "Shardlane",
-    "POWERTOOLS_LOG_LEVEL": "INFO",
-}
-
-
-class Function:
-    """Loads and invokes the function, and captures its standard output from the import on."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, **environ: str) -> None:
-        # Powertools caches a logger per service name, bound to the standard output at its first
-        # use, so each instance needs a new name.
-        service = f"order-latency-{next(_numbers)}"
-        self._written = io.StringIO()
-        with redirect_stdout(self._written):
-            self._module = load(
-                ENVIRON | {"POWERTOOLS_SERVICE_NAME": service} | environ, monkeypatch
-            )
-        self.clock = FixedClock()
-        self._module.clock = self.clock  # type: ignore[attr-defined]
-
-    def __call__(self, event: Any) -> tuple[Any, Output]:
-        with redirect_stdout(self._written):
-            response = self._module.lambda_handler(event, Context())
-        return response, Output(self._written.getvalue())
+from tests.support.entries import entry
 
 
 @pytest.fixture(params=["1", "4"])
 def function(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Function:
     return Function(monkeypatch, WORKERS=str(request.param))
-
-
-def event(name: str) -> dict[str, Any]:
-    loaded: dict[str, Any] = json.loads((EVENTS / f"{name}.json").read_text(encoding="utf-8"))
-    return loaded
-
-
-class Output:
-    """The log lines and embedded metrics that a function wrote to standard output."""
-
-    def __init__(self, text: str) -> None:
-        lines = [json.loads(line) for line in text.splitlines()]
-        self.samples_a_line = [
-            found for line in text.splitlines() if (found := samples_in_text(line))
-        ]
-        self.metrics = [line for line in lines if "_aws" in line]
-        self.logs = [line for line in lines if "_aws" not in line]
-        self.samples = [sample for found in self.samples_a_line for sample in found]
-        self.maximums_ms = [
-            line.get("max_arrival_to_receive_ms", "omitted") for line in lines if "latency" in line
-        ]
-
-    def values(self, name: str) -> list[float]:
-        return [value for blob in self.metrics for value in blob.get(name, [])]
 
 
 @pytest.mark.parametrize("name", ["standard", "efo"])
@@ -140,7 +53,7 @@ def test_every_record_is_measured(name: str, function: Function) -> None:
     ]
 
 
-def test_the_metrics_have_the_dimensions_service_and_label_only(function: Function) -> None:
+def test_outside_lambda_the_metrics_have_only_service_and_label(function: Function) -> None:
     _, output = function(event("standard"))
     assert sorted(output.values("ArrivalToReceive")) == [29, 229, 429]
     assert output.values("SendToArrival") == [71, 71, 71]
@@ -150,6 +63,37 @@ def test_the_metrics_have_the_dimensions_service_and_label_only(function: Functi
     assert [sorted(each) for each in directive["Dimensions"]] == [["label", "service"]]
     assert {each["Unit"] for each in directive["Metrics"]} == {"Milliseconds"}
     assert measured["label"] == "lambda-efo"
+
+
+@pytest.mark.parametrize("payloads", ["test-load", "any"])
+def test_in_lambda_every_value_is_also_published_for_its_function(monkeypatch, payloads):
+    function = Function(monkeypatch, AWS_LAMBDA_FUNCTION_NAME="of-prod", PAYLOADS=payloads)
+    records = [entry(seq, data=b'{"seq": 0, "sent_ms": 1780000000000}') for seq in range(250)]
+    function({"Records": records[:10]})
+    _, output = function({"Records": records[10:]})
+    lines = [line for line in output.metrics if "ArrivalToReceive" in line]
+    assert [len(line["ArrivalToReceive"]) for line in lines] == [10, 100, 100, 40]
+    data = [datum for line in lines for datum in embedded_data(json.dumps(line))]
+    assert Counter(datum.dimensions for datum in data if datum.name == "ArrivalToReceive") == {
+        dimensions(label="lambda-efo", service=output.logs[0]["service"]): 250,
+        dimensions(label="lambda-efo", function="of-prod"): 250,
+    }
+
+
+@pytest.mark.parametrize("sent_ms", [1_780_000_000, 1_780_000_000.5, 0, -1, 20_260_528_202_640])
+@pytest.mark.parametrize("valid", [0, 1])
+def test_a_send_time_in_another_unit_is_omitted_and_logged_once(monkeypatch, sent_ms, valid):
+    mistyped = json.dumps({"seq": 1, "sent_ms": sent_ms}).encode()
+    records = [entry(0, data=b'{"seq": 0, "sent_ms": 1780000000100}')] * valid
+    records += [entry(position, data=mistyped) for position in range(1, 151)]
+    response, output = Function(monkeypatch)({"Records": records})
+    assert response == {"batchItemFailures": []}
+    assert len(output.samples) == len(output.values("ArrivalToReceive")) == len(records)
+    assert output.values("SendToArrival") == [-29] * valid
+    assert sum("SendToArrival" in line for line in output.metrics) == valid
+    (warning,) = [line["message"] for line in output.logs if line["level"] == "WARNING"]
+    assert f"omits 150 of {len(records)} records" in warning
+    assert "not seconds" in warning
 
 
 def test_a_bad_record_fails_alone_with_its_reason(function: Function) -> None:

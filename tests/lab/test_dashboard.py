@@ -34,6 +34,7 @@ from shardlane_lab.metric import Datum, dimensions, per_minute
 from shardlane_lab.predict.fast_run import fast_run
 from shardlane_lab.predict.model import CALIBRATIONS
 from shardlane_lab.report.figures import figures
+from shardlane_lab.report.plots import KINDS, series_stroke
 from tests.lab.aws.synthesized_app import SynthesizedApp
 from tests.lab.dashboard_builders import AGE, MOST, START_MS, alarm, dashboard, graph, recorded
 from tests.lab.experiment.skewed_account import MINUTE_MS, PUT_MS, finished_run
@@ -282,6 +283,35 @@ def test_the_preview_derives_send_to_arrival_from_the_samples(assembly, parked_k
     sampled = max(each.send_to_arrival_ms for each in run.samples if not each.redriven)
     assert highest["lambda-efo p99"] == pytest.approx(sampled, abs=0.1)
     assert highest["lambda-standard p50"] < sampled
+
+
+@pytest.mark.parametrize("saved_with", [{"service": "order-latency"}, {"function": "of-prod"}])
+@pytest.mark.parametrize("name", ["round-1", "five-standard-mappings"])
+def test_a_run_of_another_release_or_stage_previews_its_latency(
+    assembly, tmp_path, saved_with, name
+):
+    experiment = experiment_file.load(experiment_file.find(name)).shortened(10.0)
+    run = play(Journal(tmp_path / "simulated"), experiment, SimulatedRun)
+    where = dimensions(label="lambda-standard", **saved_with)
+    saved = per_minute([Datum("Shardlane", "ArrivalToReceive", where, 500, 0)], 0)
+    write_run(tmp_path / "saved", replace(run, statistics=[*run.statistics, *saved]))
+    shown = read_dashboard(assembly)
+    metrics = run_metrics(assembly, tmp_path / "saved", shown.metrics)
+    counts = metrics.points(replace(shown.metrics[0], stat="SampleCount"))
+    samples = [sample for sample in run.samples if sample.label.startswith("lambda-standard")]
+    assert sum(counts.values()) == len(samples) > 0
+
+
+def test_polling_and_fan_out_have_the_colors_of_the_report(assembly):
+    lines = [
+        (line.label, series_stroke(index).colour)
+        for widget in read_dashboard(assembly).widgets
+        for index, line in enumerate(line for line in widget.lines if line.visible)
+        if line.label in KINDS
+    ]
+    assert {label for label, _ in lines} == {"lambda-standard", "lambda-efo"}
+    for label, color in lines:
+        assert (color.light, color.dark) == (KINDS[label].light, KINDS[label].dark)
 
 
 def test_the_preview_ignores_a_function_that_cannot_run_locally(assembly, parked_key_run, tmp_path):

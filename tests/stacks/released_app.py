@@ -9,6 +9,7 @@ from pathlib import Path
 
 BEFORE_AGE_ALARMS = "03e53dd"
 """The last release whose alarms ignored the mapping's maximum record age."""
+BEFORE_PAYLOADS = "033b788"
 BEFORE_DEV_PARKED = "f600d43"
 """The last release whose ``dev`` stage had the ``stop`` policy."""
 WITH_WORKER = {"worker.image": "public.ecr.aws/orders/worker:1"}
@@ -81,6 +82,6 @@ if __name__ == "__main__":
         synthesize_stopping_app(out / "stopping")
     if release == BEFORE_DEV_PARKED:
         synthesize(out / "dev-worker", context=WITH_WORKER, bundle=False)
-    if release in (BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED):
+    if release in (BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED, BEFORE_PAYLOADS):
         for name in ("dev", "prod"):
             synthesize(out / name, context={"stage": name}, bundle=False)

@@ -21,7 +21,7 @@ STREAM = frozenset({"StreamName"})
 FAN_OUT = frozenset({"StreamName", "ConsumerName"})
 PROCESSOR = frozenset({"consumer", "function"})
 PUBLISHED = {
-    **dict.fromkeys(("ArrivalToReceive", "SendToArrival"), frozenset({"service", "label"})),
+    **dict.fromkeys(("ArrivalToReceive", "SendToArrival"), frozenset({"function", "label"})),
     **dict.fromkeys(("IteratorAge", "DestinationDeliveryFailures", "Throttles"), FUNCTION),
     **dict.fromkeys(("Invocations", "Duration", "Errors"), FUNCTION),
     "InvokedEventCount": MAPPING,
@@ -51,7 +51,7 @@ NAMESPACES = {
     "AWS/DynamoDB": ({"TableName"},),
     "AWS/SQS": ({"QueueName"},),
     "Shardlane": (PROCESSOR,),
-    "Orders": ({"service", "label"},),
+    "Orders": ({"function", "label"},),
 }
 EVERY_CONSUMER = {
     "failed",

@@ -7,6 +7,7 @@ that need several minutes of a fault are tested in virtual time in ``test_alarm_
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -209,7 +210,7 @@ class Drive:
         def done() -> bool:
             # One function publishes each value twice: with and without its name.
             whose = {
-                tuple(pair for pair in each.dimensions if pair[0] != "function")
+                tuple(pair for pair in each.dimensions if pair[0] not in ("function", "service"))
                 for each in list(self._evidence.data)
                 if each.name == name and each.value >= least and each.at_ms >= since_ms
             }
@@ -252,7 +253,16 @@ def dashboard(folder: Path) -> Dashboard:
     def is_shipped(line: Line) -> bool:
         return line.metric is None or added.isdisjoint(dict(line.metric.dimensions).values())
 
-    widgets = (replace(x, lines=tuple(filter(is_shipped, x.lines))) for x in found.widgets)
+    def shipped_lines(lines):
+        """Also omits each expression that refers to an omitted line."""
+        omitted = {line.id for line in lines if not is_shipped(line)}
+        return tuple(
+            line
+            for line in filter(is_shipped, lines)
+            if omitted.isdisjoint(re.findall(r"\w+", line.expression))
+        )
+
+    widgets = (replace(x, lines=shipped_lines(x.lines)) for x in found.widgets)
     return replace(found, widgets=tuple(widgets), alarms=tuple(alarms))
 
 

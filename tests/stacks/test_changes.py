@@ -55,6 +55,7 @@ OF_A_FUNCTION: dict[str, tuple[Any, list[str]]] = {
 CHANGES: dict[str, tuple[Any, list[str]]] = {
     "removal": ("destroy", []),
     "policy": ("park", []),
+    "payloads": ("any", []),
     "architecture": ("x86_64", []),
     "bytecode": (True, []),
     "key_arn": (KEY, []),

@@ -32,6 +32,12 @@ def test_both_functions_have_the_published_memory_and_batch_size(dev):
         assert mapping_of(dev, name)["BatchSize"] == 100
 
 
+def test_the_functions_keep_one_heap_and_prod_has_room_for_full_batches(dev, prod):
+    assert [each.properties["MemorySize"] for each in prod.shipped.of_type(FUNCTION)] == [256] * 2
+    for function in dev.shipped.of_type(FUNCTION) + prod.shipped.of_type(FUNCTION):
+        assert function.properties["Environment"]["Variables"]["MALLOC_ARENA_MAX"] == "1"
+
+
 def test_two_consumers_are_registered_with_the_stream(dev):
     stream_arn = {"Fn::GetAtt": [dev.one(STREAM).logical_id, "Arn"]}
     consumers = [each.properties for each in dev.shipped.of_type(STREAM_CONSUMER)]
@@ -71,7 +77,7 @@ def test_the_first_graphs_compare_both_consumers_on_one_axis(dev):
     def lines(graph):
         return [
             (name, label, options["stat"], options.get("yAxis", "left"))
-            for _, name, _, label, *_, options in graph["metrics"]
+            for _, name, *_, label, options in graph["metrics"]
         ]
 
     assert lines(median) == [

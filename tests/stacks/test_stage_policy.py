@@ -1,7 +1,5 @@
 """The errors and notes that follow from a stage's failure policy."""
 
-import json
-import re
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +7,6 @@ import pytest
 from shardlane_lab.aws.assembly import construct_metadata
 from shardlane_lab.aws.filters import Filters
 from stacks.errors import SettingsError
-from tests.e2e.docs.blocks import named
 
 MAPPING = "AWS::Lambda::EventSourceMapping"
 OFFER = 'set "policy": "stop" in stages.dev of cdk.json'
@@ -80,17 +77,19 @@ def test_each_consumer_that_parks_an_existing_stream_has_a_note(synthesized, con
 
 
 @synthesizes
-def test_the_filters_of_the_note_pass_only_the_test_load(synthesized):
-    before = synthesized(**ATTACHED)
-    remedy = dict(
-        re.search(r"set (\S+) to (\[.+\])", text).groups() for text in stream_notes(before)
-    )
-    assert all("Remove the filter" in text for text in stream_notes(before))
-    documented = json.loads(named("app-test-load-filter").text)["filters"]
-    assert json.loads(remedy["efo.mapping.filters"]) == documented
-    after = synthesized(**ATTACHED, **remedy)
+def test_the_note_advises_any_payload_and_that_setting_removes_it(synthesized):
+    before, after = synthesized(**ATTACHED), synthesized(**ATTACHED, payloads="any")
+    assert ["set payloads to any" in text for text in stream_notes(before)] == [True, True]
     assert stream_notes(after) == []
-    assert "aws:cdk:warning" not in before.annotations
+    assert "aws:cdk:warning" not in before.annotations + after.annotations
+
+
+@synthesizes
+def test_a_test_load_filter_still_passes_only_the_test_load(synthesized):
+    pattern = '[{"data": {"sent_ms": [{"exists": true}]}}]'
+    settings = {f"{kind}.mapping.filters": pattern for kind in ("standard", "efo")}
+    after = synthesized(**ATTACHED, **settings)
+    assert stream_notes(after) == []
     records = [
         SimpleNamespace(sequence_number="1", arrival_ms=1, partition_key="k", data=data)
         for data in (b'{"seq": 0, "sent_ms": 1}', b'{"id": 7}', b"not JSON")

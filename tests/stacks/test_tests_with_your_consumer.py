@@ -68,6 +68,7 @@ def edit_settings(path):
     config = json.loads(path.read_bytes())
     dev = config["context"]["stages"]["dev"]
     dev.update(policy="stop", shard_count=4, architecture="arm64", stream_name="payments")
+    dev["payloads"] = "any"
     dev["tags"] = {"team": "billing"}
     dev["standard"]["memory_mb"] = dev["efo"]["memory_mb"] = 512
     stages = {"dev": dev, "staging": {}}

@@ -16,7 +16,12 @@ from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.conftest import KEY, OTHERWISE
 from tests.stacks.construct_helpers import ALARM
 from tests.stacks.deployment import conflicts, lost, replaced
-from tests.stacks.released_app import BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED, WITH_WORKER
+from tests.stacks.released_app import (
+    BEFORE_AGE_ALARMS,
+    BEFORE_DEV_PARKED,
+    BEFORE_PAYLOADS,
+    WITH_WORKER,
+)
 from tests.stacks.resolved_templates import TEMPLATE, load
 from tests.support.releases import RELEASES, ROOT, checkout
 from tools.check_terraform import RECORDING, VARIANTS
@@ -145,12 +150,13 @@ def test_the_stages_of_cdk_json_replace_only_layer_versions(released, synthesize
 
 
 def comparable(assembly):
-    """Returns the app's template without its code assets and alarm descriptions."""
+    """Returns the app's template without its code assets, alarm descriptions and graphs."""
     (template,) = copy.deepcopy(assembly.shipped.templates).values()
     for resource in template["Resources"].values():
         resource.get("Metadata", {}).pop("aws:asset:path", None)
         properties = resource.get("Properties", {})
         properties.pop("AlarmDescription", None)
+        properties.pop("DashboardBody", None)
         for code in ("Code", "Content"):
             properties.get(code, {}).pop("S3Key", None)
     return template
@@ -170,16 +176,17 @@ def changed_values(before, after, name=None):
 
 def changes(before, after):
     found = changed_values(comparable(before), comparable(after))
-    # A consumer that you added also appears on the dashboard.
-    return sorted(change for change in found if not (after.added and change[0] == "Fn::Join"))
+    new_variables = [("MALLOC_ARENA_MAX", None, "1"), ("PAYLOADS", None, "test-load")]
+    return sorted(change for change in found if change not in new_variables)
 
 
 @pytest.mark.parametrize("stage", ["dev", "prod"])
-def test_the_cdk_json_of_0_13_gives_the_resources_of_0_13(
-    released, synthesized, monkeypatch, stage
+@pytest.mark.parametrize("release", [BEFORE_DEV_PARKED, BEFORE_PAYLOADS])
+def test_the_cdk_json_of_a_release_gives_the_resources_of_that_release(
+    released, synthesized, monkeypatch, release, stage
 ):
-    monkeypatch.setattr(config_file, "CDK_JSON", checkout(BEFORE_DEV_PARKED) / "cdk.json")
-    assert changes(released(BEFORE_DEV_PARKED, stage), synthesized(stage=stage)) == []
+    monkeypatch.setattr(config_file, "CDK_JSON", checkout(release) / "cdk.json")
+    assert changes(released(release, stage), synthesized(stage=stage)) == []
 
 
 @pytest.mark.parametrize(("app", "context"), [("dev", {}), ("dev-worker", WITH_WORKER)])

@@ -201,6 +201,11 @@ def _prepare_aws_run(
         print(
             printable(f"Estimated cost of {experiment.name}, without logs and metrics: {estimate}")
         )
+    print(
+        "The stream's other consumers also receive the test load, which can block one that rejects "
+        "it. The experiment can also throttle their reads, and the writes of other producers.",
+        file=sys.stderr,
+    )
     if not confirm(f"Run the experiment on {outputs['StreamArn']}?", yes=args.yes):
         raise LabError("the run was canceled")
     variables = {"AWS_REGION": region, "AWS_DEFAULT_REGION": region}

@@ -92,8 +92,12 @@ def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recor
         replace(row, dimensions=dimension_map.get(row.dimensions, row.dimensions))
         for row in run.statistics
     ]
-    names = {row.name for row in rows}
-    missing_metrics = [metric for metric in wanted if metric.name not in names]
+    saved = {(row.namespace, row.name, row.dimensions) for row in rows}
+    missing_metrics = [
+        metric
+        for metric in wanted
+        if (metric.namespace, metric.name, metric.dimensions) not in saved
+    ]
     start_ms, whole_minutes = minute_zero_ms(run), full_minutes(run)
     rows += per_minute(_derive_latency_metrics(run, missing_metrics), start_ms)
     last_minute = max((row.minute for row in rows), default=0)
@@ -129,17 +133,23 @@ def _map_dimensions(run: Run, template: Template) -> dict[Dimensions, Dimensions
 
 
 def _derive_latency_metrics(run: Run, missing_metrics: Iterable[Metric]) -> Iterable[Datum]:
-    """Derives the latency metrics from the samples, because simulated functions do not publish
-    them. Like the deployed functions, it leaves out redriven records."""
+    """Derives the latency metrics from the samples, leaving out redriven records.
+
+    Simulated functions do not publish these metrics, and those of another stage or an earlier
+    release have other dimensions.
+    """
+    # A run numbers the copies of a function, but each has its kind as the dimension `label`.
+    kinds = {consumer.label: consumer.kind for consumer in run.record.consumers}
     metrics_by_key = {
         (metric.name, dict(metric.dimensions).get("label")): metric for metric in missing_metrics
     }
     for sample in run.samples:
+        label = kinds.get(sample.label, sample.label)
         for name, latency_ms in (
             ("ArrivalToReceive", sample.arrival_to_receive_ms),
             ("SendToArrival", sample.send_to_arrival_ms),
         ):
-            if not sample.redriven and (metric := metrics_by_key.get((name, sample.label))):
+            if not sample.redriven and (metric := metrics_by_key.get((name, label))):
                 metric_key = (metric.namespace, metric.name, metric.dimensions)
                 yield Datum(*metric_key, latency_ms, sample.recv_ms, "Milliseconds")
 

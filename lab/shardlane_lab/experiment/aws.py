@@ -62,6 +62,11 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
     stacks = existing_stacks(clients, name) or existing_stacks(
         clients, f"{name}-stream", f"{name}-consumers"
     )
+    if not stacks and existing_stacks(clients, f"{name}-latency"):
+        raise LabError(
+            f"stack {name}-latency has the layout latency-only and payloads set to any, so it "
+            "takes no test load; read its dashboard, or choose another --stage"
+        )
     if not stacks:
         raise LabError(
             f"stack {name} does not exist in this account and Region; deploy it with "
@@ -121,7 +126,13 @@ def _find_mismatches(
         yield f"{kind}: count must be 1 on AWS, got {consumer.count}"
     if mapping["State"] != "Enabled":
         yield f"{kind}: the event source mapping is {mapping['State']}, not Enabled"
-    workers = function.get("Environment", {}).get("Variables", {}).get("WORKERS", "1")
+    variables = function.get("Environment", {}).get("Variables", {})
+    if variables.get("PAYLOADS") == "any":
+        yield (
+            f"{kind}: payloads must be test-load for the function to log its samples, but the "
+            "deployed value is any; use a stage whose stream has no real records"
+        )
+    workers = variables.get("WORKERS", "1")
     if "workers" in consumer.model_fields_set and workers != str(consumer.workers):
         yield f"{kind}: workers is {consumer.workers}, but the deployed value is {workers}"
     for problem in find_log_level_problems(function):

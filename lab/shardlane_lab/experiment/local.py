@@ -48,6 +48,7 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
             mapping = app_mapping if number in ("", "1") else _copy(app_mapping, number)
             function = template.function(app_mapping.function)
             variables = with_samples_logged(function.environment)
+            variables.pop("PAYLOADS", None)  # With "any", the function would log no samples.
             if "workers" in consumer.model_fields_set:
                 variables["WORKERS"] = str(consumer.workers)
             function = replace(function, name=mapping.function, environment=variables)

@@ -142,6 +142,25 @@ def test_log_level_that_hides_the_samples_is_rejected(variables, application_lev
         check_fits(changed(), account, DEPLOYED, in_region=False)
 
 
+def test_any_payload_is_rejected_only_if_the_experiment_needs_a_functions_samples():
+    account = Account(
+        get_function_configuration={"Environment": {"Variables": {"PAYLOADS": "any"}}}
+    )
+    check_fits(changed(consumers=[{"kind": "boto3-efo"}]), account, DEPLOYED, in_region=False)
+    with pytest.raises(LabError, match="lambda-efo: payloads must be test-load"):
+        check_fits(changed(), account, DEPLOYED, in_region=False)
+
+
+def test_the_measure_stage_takes_no_test_load():
+    def describe(**request):
+        if request["StackName"] != "shardlane-measure-latency":
+            raise refused("ValidationError", "The stack does not exist")
+        return {"Stacks": [{"StackStatus": "CREATE_COMPLETE"}]}
+
+    with pytest.raises(LabError, match="payloads set to any, so it takes no test load"):
+        stack_outputs(Account(describe_stacks=describe), "measure")
+
+
 def test_cost_estimate_rounds_up_consumer_hours_and_notes_unpriced_items() -> None:
     eight = changed(consumers=[{"kind": "boto3-efo", "count": 8}], seconds=3700)
     cost = run_cost(eight, read_prices("us-east-1"))
@@ -270,7 +289,7 @@ def warnings_of_run(monkeypatch, capsys, tmp_path):
         monkeypatch.setattr("sys.stdin", io.StringIO())
         main(["run", experiment, "--target=aws", "--region=us-east-1", f"--out={tmp_path}"])
         errors = capsys.readouterr().err
-        assert "Run the experiment on" in errors
+        assert errors.index("other consumers also receive") < errors.index("Run the experiment on")
         return errors.split("warning: ")[1:]
 
     return run

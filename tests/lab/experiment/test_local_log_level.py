@@ -1,4 +1,4 @@
-"""Tests that a local run collects its samples whatever the log level of the app's functions."""
+"""Tests that a local run collects its samples whatever the app's log level and payloads."""
 
 from dataclasses import replace
 from functools import partial
@@ -21,10 +21,10 @@ EXPERIMENT = Experiment(
 )
 
 
-def read_with_level(assembly, level):
+def read_with_level(assembly, level, **variables):
     template = read_assembly(assembly)
     functions = (
-        replace(function, environment={**function.environment, VARIABLE: level})
+        replace(function, environment={**function.environment, VARIABLE: level, **variables})
         for function in template.functions
     )
     return replace(template, functions=tuple(functions))
@@ -40,8 +40,8 @@ def test_only_a_level_above_info_is_changed(assembly, configured, used):
 
 
 @pytest.mark.long("it runs the functions on the local stack")
-def test_no_record_is_missing_with_the_level_warning(assembly, tmp_path):
-    world = partial(LocalRun, template=read_with_level(assembly, "WARNING"))
+def test_no_record_is_missing_with_the_level_warning_and_any_payload(assembly, tmp_path):
+    world = partial(LocalRun, template=read_with_level(assembly, "WARNING", PAYLOADS="any"))
     run = play(Journal(tmp_path), EXPERIMENT, world)
     expected = {(label, seq) for label, _ in EXPERIMENT.labels() for seq in range(5)}
     assert {(sample.label, sample.seq) for sample in run.samples} == expected
