@@ -30,6 +30,7 @@ from shardlane_lab.aws.nested_stacks import with_nested
 from shardlane_lab.aws.property_types import typed
 from shardlane_lab.aws.sandbox import LOCAL_ACCOUNT, LOCAL_REGION, FunctionConfig
 from shardlane_lab.aws.schedules import ScheduleSpec, has_rate, schedules_of
+from shardlane_lab.aws.stream_writers import StreamWriters
 from shardlane_lab.aws.variables import can_redirect_requests
 from shardlane_lab.errors import LabError, MappingError, TemplateError, UnknownFunction
 
@@ -109,6 +110,8 @@ class Template:
     skipped: tuple[Skipped, ...] = ()
     unsupported_types: tuple[str, ...] = ()
     """The app's resource types that have no local counterpart, other than permissions."""
+    stream_writers: tuple[tuple[str, str], ...] = ()
+    """The location and type of each resource that can write to a stream on AWS, but not locally."""
 
     def function(self, name: str) -> FunctionConfig:
         """Returns the function with this name. Raises ``TemplateError`` if it was skipped, and
@@ -226,6 +229,7 @@ def read_supported(
         others=tuple(moto_resources),
         skipped=tuple(app.skipped),
         unsupported_types=tuple(sorted(set(app.unsupported_types()))),
+        stream_writers=tuple(app.stream_writers()),
     )
 
 
@@ -265,6 +269,27 @@ class _App:
             is_passive = kind.startswith(_PASSIVE_PREFIXES) or kind.endswith(_PASSIVE_SUFFIXES)
             if kind not in _LOCAL_TYPES and not is_passive:
                 yield kind
+
+    def stream_writers(self) -> Iterator[tuple[str, str]]:
+        """Yields the resources that write to a stream only on AWS. Read the functions first."""
+        writers = StreamWriters(self.stacks, self.resolver)
+        role_types = {*self.unsupported_types(), _RULE}
+        functions = {skipped.where for skipped in self.skipped if skipped.type == FUNCTION}
+        for stack, logical_id, kind in self._iter_resources():
+            where = f"{stack.name}/{logical_id}"
+            uses_role = kind in role_types or where in functions
+            is_writer = writers.has_stream_destination(stack, logical_id) or (
+                uses_role and writers.has_writing_role(stack, logical_id)
+            )
+            if is_writer and self._may_be_active(stack, logical_id):
+                yield where, kind
+
+    def _may_be_active(self, stack: Stack, logical_id: str) -> bool:
+        try:
+            state = self.properties(stack, logical_id, ("State",)).get("State")
+            return state != "DISABLED" and self.resolver.exists(stack, logical_id)
+        except TemplateError:
+            return True
 
     def _iter_resources(self) -> Iterator[tuple[Stack, str, str]]:
         for stack in self.stacks:

@@ -52,7 +52,9 @@ def report_skipped(template: Template, assembly: Path) -> None:
     if template.unsupported_types:
         text = f"These resource types do not run locally: {', '.join(template.unsupported_types)}."
         print(printable(text), file=sys.stderr, flush=True)
-    _warn(_group_by_reason(template.skipped))
+    writers = dict(template.stream_writers)
+    _warn(_group_by_reason(skipped for skipped in template.skipped if skipped.where not in writers))
+    _warn(_describe_stream_writers(template))
     _warn(
         f"skipped a stage. To run it instead, pass --assembly {quote_for_shell(str(folder))}"
         for folder in stage_folders(assembly)
@@ -88,6 +90,15 @@ def _group_by_reason(skipped: Iterable[Skipped]) -> Iterator[str]:
         resources[resource.reason].append(resource.where)
     for reason, names in resources.items():
         yield f"skipped {', '.join(names)}: {reason}."
+
+
+def _describe_stream_writers(template: Template) -> Iterator[str]:
+    reasons = {skipped.where: f" It was skipped: {skipped.reason}." for skipped in template.skipped}
+    for where, kind in template.stream_writers:
+        yield (
+            f"{where} ({kind}) can write to a stream on AWS, but sends no records locally. "
+            f"Put sample records on the stream yourself.{reasons.get(where, '')}"
+        )
 
 
 def _describe_placeholders(assembly: Path) -> Iterator[str]:
