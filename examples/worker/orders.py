@@ -9,4 +9,7 @@ logger = logging.getLogger("orders")
 
 def handle(record: Record) -> None:
     order = record.json()
-    logger.info("order %s", order["id"])
+    if "seq" in order and "sent_ms" in order:  # The app's test load has no order ID.
+        logger.info("test record %s", order["seq"])
+    else:
+        logger.info("order %s", order["id"])
