@@ -1,5 +1,6 @@
 """``git add .`` in a clone must not commit the payloads that the commands save."""
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -31,4 +32,19 @@ def test_git_ignores_other_saved_payloads_in_any_folder(name, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     Path("examples").mkdir()
     Path("examples", name).touch()
+    assert files_that_git_would_add() == [".gitignore"]
+
+
+def test_git_ignores_every_payload_file_that_a_page_or_message_suggests(tmp_path, monkeypatch):
+    options = "output|backup|from-file|replace-first|save-original|message|journal"
+    suggestion = re.compile(rf'(?:--(?:{options})[ ",\n]+| > |fileb://)([\w-]+\.(?:j|bin)\w*)')
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")]
+    sources = [*pages, *ROOT.glob("cli/**/*.py")]
+    names = {name for path in sources for name in suggestion.findall(path.read_text("utf-8"))}
+    assert {"payload.json", "event.json", "records.jsonl"} <= names
+    monkeypatch.chdir(tmp_path)
+    Path("examples").mkdir()
+    for name in names:
+        Path(name).touch()
+        Path("examples", name).touch()
     assert files_that_git_would_add() == [".gitignore"]

@@ -45,13 +45,13 @@ class FailingRecords:
             notice = (
                 f"Omitted {pluralize(waiting, 'key')} without a failing record. The first record "
                 "is waiting for its turn, or crashes the process, which stores no error. To export "
-                "it, choose a FILE and run:"
+                "it, run:"
             )
             words = (
                 *(self._selection.format_options() or ["--all"]),
                 "--all-records",
                 "--output",
-                "FILE",
+                "records.jsonl",
             )
             command = format_suggested_command(self._args, "export", *words)
             print(wrap_text(notice), command, sep="\n", file=sys.stderr)
