@@ -22,7 +22,7 @@ export PYTHONDONTWRITEBYTECODE :=
 export REQUIRE_FULL_SETUP := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-long test-deploy realtime soak lowest recipes peers rehearse check format docs lock clean
+.PHONY: help setup demo test test-long test-deploy coverage realtime soak lowest recipes peers rehearse check format docs lock clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -61,6 +61,13 @@ test-long: setup ## Run the tests that are marked `long` or listed in tests/slow
 test-deploy: export REHEARSAL_CDK_VERSION := 2.1149.0
 test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it and destroy it
 	@$(BIN)/python tools/rehearse.py --only default
+
+TESTS := tests/shardlane
+coverage: export WITHOUT_GIT_HISTORY := 1
+coverage: setup ## List the library's branches that its short tests miss, with a report in out/coverage
+	@$(BIN)/coverage run -m pytest -q -m "$(MARKERS)" $(TESTS)
+	@$(BIN)/coverage report
+	@$(BIN)/coverage html
 
 REAL_TIME := \
   $(addprefix cli/,common/test_exit_status.py stuck/test_stuck_timeouts.py) \
