@@ -240,6 +240,25 @@ def test_redrive_of_an_unkeyed_record_does_not_overtake_an_unwritten_one(is_aggr
     assert function.written == [2, 3, 1, 3]
 
 
+def test_unkeyed_record_is_held_for_an_unwritten_record_of_an_earlier_chunk():
+    function = without_key(unkeyed := {1, 3})
+    function.deliver(row(1))
+
+    @function.processor.entrypoint
+    def fails_after_its_chunks(event, context):
+        for each in event["Records"]:
+            function.processor([each], lambda record: None, context).process()
+        raise ConnectionError("the database is down")
+
+    function.handler = fails_after_its_chunks
+    function.fail(row(2), row(3)).deploy()
+    unkeyed.clear()
+    redrive_when_due(function)
+    assert function.written == []
+    function.deliver(row(2), row(3))
+    assert (function.written, function.held()) == ([2, 3], [])
+
+
 def test_hold_lasts_until_the_last_unkeyed_record_of_a_bisected_batch():
     function = without_key(unkeyed := {2, 4}).fail(row(1), row(2), row(3), row(4))
     function.deliver(row(1), row(2))

@@ -20,9 +20,11 @@ import pytest
 from pydantic import RootModel
 
 from shardlane import Backoff, FailurePolicy, ParkingLot, Record
+from shardlane.errors import ParkingError
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore, key_hash
 from tests.support.allocations import peak_bytes
+from tests.support.faulty_store import hooked
 from tests.support.stepped_clock import SteppedClock
 
 STREAM = "orders"
@@ -414,6 +416,19 @@ def test_a_throttled_checkpoint_is_repeated_at_shutdown():
     engine.refusal = None
     engine.processor.shutdown_requested(SimpleNamespace(checkpointer=engine))
     assert engine.checkpoints == [("1", 0)]
+
+
+def test_a_batch_that_raises_is_retried_before_it_is_checkpointed(incident):
+    errors = [ParkingError("the table does not exist")] * 2
+
+    def before(name):
+        if name == "keys" and errors:
+            raise errors.pop()
+
+    lot = ParkingLot(consumer="billing", store=hooked(incident.store, before))
+    engine = incident.engine(failing(0, "", incident.seen), on_failure=FailurePolicy.park(lot))
+    engine.deliver([("alice", "a1"), ("alice", "a2")])
+    assert (errors, incident.seen, engine.checkpoints[-1]) == ([], ["a1", "a2"], ("2", 0))
 
 
 def test_records_of_another_stream_are_redriven_only_on_request(incident):
