@@ -10,6 +10,7 @@ from typing import Any
 
 import griffe
 
+from tools import page_tables
 from tools.public_api import (
     CDK_API,
     DEPRECATED,
@@ -171,3 +172,4 @@ def _convert_to_markdown(text: str) -> str:
 if __name__ == "__main__":
     for path, content in PAGES.items():
         path.write_text(page(*content), encoding="utf-8")
+    page_tables.update_pages()

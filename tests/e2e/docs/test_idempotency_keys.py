@@ -3,6 +3,8 @@
 import json
 import re
 import uuid
+from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from aws_lambda_powertools.utilities import idempotency
@@ -13,7 +15,7 @@ from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import MemoryParkingStore
 from tests.e2e.docs.blocks import named
 from tests.shardlane.consumer.processes.local_services import local_services
-from tests.support.entries import Context, reported
+from tests.support.entries import Context, entry, reported
 from tests.support.packed import packed
 
 EVENT_ID = "eventID"
@@ -66,23 +68,27 @@ class Billing:
 
 
 @pytest.fixture(scope="module")
-def dynamodb_client():
+def services():
     with local_services() as services:
-        yield services.dynamodb
+        yield services
 
 
 @pytest.fixture
-def deploy(dynamodb_client, kinesis_mapping):
+def table(services):
     table = f"seen-{uuid.uuid4()}"
-    dynamodb_client.create_table(
+    services.dynamodb.create_table(
         TableName=table,
         BillingMode="PAY_PER_REQUEST",
         KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
         AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "S"}],
     )
+    return table
 
+
+@pytest.fixture
+def deploy(services, table, kinesis_mapping):
     def start(key, source="efo", policy="park"):
-        persistence = idempotency.DynamoDBPersistenceLayer(table, boto3_client=dynamodb_client)
+        persistence = idempotency.DynamoDBPersistenceLayer(table, boto3_client=services.dynamodb)
         app = Billing(key, policy, persistence)
         options = {"source": source, "batch_size": BATCH_SIZE, "timeout_s": 120}
         return app, kinesis_mapping(app.lambda_handler, **options)
@@ -210,3 +216,45 @@ def test_a_switch_repeats_only_records_of_an_old_key(deploy, old_key, sources, r
 def test_the_guide_prints_the_keys_that_are_tested():
     _header, *keys = re.findall(r"(?m)`(.+)` \|$", named("idempotency-keys").text)
     assert keys == [EVENT_ID, PAYLOAD_ID, FALLBACK]
+
+
+class TimedOut(BaseException):
+    """Ends a call without any cleanup by Powertools, as a timeout does."""
+
+
+def pass_one_minute(dynamodb, table):
+    """Moves the stored deadlines, because Powertools reads the system clock."""
+    for item in dynamodb.scan(TableName=table)["Items"]:
+        for name, minute in (("expiration", 60), ("in_progress_expiration", 60_000)):
+            if name in item:
+                item[name] = {"N": str(int(item[name]["N"]) - minute)}
+        dynamodb.put_item(TableName=table, Item=item)
+
+
+@pytest.mark.filterwarnings("ignore:Couldn't determine the remaining time")
+@pytest.mark.parametrize(
+    ("removed", "expected"), [("", [7]), ("config.register_lambda_context(context)", [])]
+)
+def test_the_printed_function_bills_once_after_a_timeout_only_with_the_context(
+    services, table, monkeypatch, removed, expected
+):
+    variables = services.variables | {"FAILURE_POLICY": "stop", "IDEMPOTENCY_TABLE": table}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    program = named("guide-function").text + named("idempotent-function").text
+    billed = []
+
+    def invoke(bill):
+        exec(program.replace(removed, ""), names := {"__name__": "billing"})
+        names["logger"] = SimpleNamespace(info=lambda _, order: bill(order))
+        return names["lambda_handler"]({"Records": [entry(1, data=payload(1))]}, Context())
+
+    def time_out(order):
+        raise TimedOut
+
+    with suppress(TimedOut):
+        invoke(time_out)
+    pass_one_minute(services.dynamodb, table)
+    for _ in range(2):
+        assert (reported(invoke(billed.append)) is None) == bool(expected)
+    assert billed == expected
