@@ -6,15 +6,42 @@ ones also get the marker ``slow``, by which CI selects them for the newest Pytho
 
 from __future__ import annotations
 
+import math
 import tomllib
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
+from statistics import fmean
+from zlib import crc32
 
 import pytest
 
 SLOW_TESTS = tomllib.loads((Path(__file__).parents[1] / "slow.toml").read_text("utf-8"))
-SAMPLE_STEP = 7
-"""A prime, so that a sample alternates between the values of each parameter."""
+CASES_PER_SAMPLE = 7
+
+
+def sample(case_ids: list[str]) -> set[str]:
+    """Return a seventh of each test's cases, rounded up.
+
+    Each choice is the case whose parameter values the module's sample has used least, so that
+    sources, policies and hosts take turns. A checksum breaks ties, because the order of the cases
+    would favor the same value in every module.
+    """
+    tests = defaultdict(dict)
+    for case_id in case_ids:
+        test, _, values = case_id.removesuffix("]").partition("[")
+        tests[test][case_id] = values.split("-")
+
+    kept, uses_by_module = set(), defaultdict(Counter)
+    for test, cases in tests.items():
+        uses = uses_by_module[test.partition("::")[0]]
+        for _ in range(math.ceil(len(cases) / CASES_PER_SAMPLE)):
+            *_, chosen = min(
+                (fmean(uses[value] for value in values), crc32(case_id.encode()), case_id)
+                for case_id, values in cases.items()
+            )
+            uses.update(cases.pop(chosen))
+            kept.add(chosen)
+    return kept
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -32,14 +59,14 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the listed tests before ``-m`` selects by marker."""
     moved, sampled = tuple(SLOW_TESTS["moved"]), tuple(SLOW_TESTS["sampled"])
-    earlier_cases = Counter()
-    for item in items:
-        if item.get_closest_marker("long"):
-            continue
-        test = item.nodeid.partition("[")[0]
-        is_in_sample = earlier_cases[test] % SAMPLE_STEP == 0
-        earlier_cases[test] += 1
-        if test.startswith(moved) or (test.startswith(sampled) and not is_in_sample):
+    listed = [
+        item
+        for item in items
+        if item.nodeid.startswith(moved + sampled) and not item.get_closest_marker("long")
+    ]
+    kept = sample([item.nodeid for item in listed if not item.nodeid.startswith(moved)])
+    for item in listed:
+        if item.nodeid not in kept:
             item.add_marker(pytest.mark.long("tests/slow.toml lists it"))
             item.add_marker(pytest.mark.slow)
 

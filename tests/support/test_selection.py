@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.support.full_setup import ROOT
-from tests.support.selection import SLOW_TESTS
+from tests.support.selection import SLOW_TESTS, sample
 
 LENGTHS = """
 import pytest
@@ -88,6 +88,21 @@ def test_only_a_bare_pytest_skips_the_long_tests(tmp_path, options, expected):
 def test_listed_tests_move_to_the_long_tests(tmp_path, markers, expected):
     _, counts = run_pytest(tmp_path, {"test_cases.py": CASES}, "-m", markers)
     assert counts == expected
+
+
+@pytest.mark.parametrize("values", [("polling", "fan-out"), ("lambda", "worker", "kcl")])
+@pytest.mark.parametrize("name", ["test_all.py::test_{}", "test_{}.py::test_one"])
+def test_the_sample_keeps_every_test_and_favors_no_value(name, values):
+    tests = [name.format(number) for number in range(300)]
+    kept = sample([f"{test}[{v}-{size}]" for test in tests for v in values for size in (1, 10)])
+    assert sorted(case.partition("[")[0] for case in kept) == sorted(tests)
+    for value in values:
+        assert sum(value in case for case in kept) == pytest.approx(300 / len(values), rel=0.25)
+
+
+def test_the_sample_of_a_module_does_not_depend_on_other_modules():
+    one, other = ([f"{module}::test_it[{seed}]" for seed in range(50)] for module in "ab")
+    assert sample(one + other) == sample(one) | sample(other)
 
 
 def test_a_long_module_is_imported_only_if_its_tests_can_be_selected(tmp_path):
