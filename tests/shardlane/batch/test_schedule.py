@@ -28,6 +28,13 @@ def test_a_record_that_waited_for_its_key_precedes_later_records_of_other_keys()
     assert [schedule.take(), schedule.take()] == [1, 3]
 
 
+def test_a_ready_record_that_is_settled_without_a_call_gives_way_to_the_next_of_its_key() -> None:
+    schedule = Schedule("aa")
+    assert schedule.list_startable() == [0]
+    schedule.mark_settled([0])
+    assert [schedule.take(), schedule.take()] == [1, None]
+
+
 def test_a_failure_blocks_later_records_and_lets_earlier_ones_finish() -> None:
     schedule = Schedule("abab")
     assert [schedule.take(), schedule.take()] == [0, 1]

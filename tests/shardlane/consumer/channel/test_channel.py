@@ -19,7 +19,7 @@ from shardlane.consumer.config import Bounds
 from shardlane.errors import SettingsError
 from shardlane.formats.aggregate import MAGIC
 from tests.shardlane.consumer.builders import Timed, number, raw, reading
-from tests.support.packed import packed
+from tests.support.packed import field, number_field, packed, sealed
 
 
 def pages(channel: Timed, shards: list[ShardProgress], records: int) -> None:
@@ -83,6 +83,45 @@ def test_a_retry_goes_before_what_arrived_later() -> None:
     channel.set_aside(channel.started(), due_s=1.0)
     channel.settle(channel.started())
     assert number(channel.started(1.0)) == 1
+
+
+def test_records_that_a_retry_has_unblocked_do_not_start_after_the_lease_is_lost() -> None:
+    channel, shard = Timed(width=2), reading()
+    channel.offer(shard, [raw(1), raw(2), raw(3)])
+    channel.set_aside(channel.started(), due_s=1.0)
+    assert channel.worked_off() == []
+    channel.settle(channel.started(1.0))
+    channel.close(shard, lost=True)
+    assert channel.all_started(1.0) == []
+
+
+def test_a_key_continues_in_another_shard_when_the_shard_of_its_failed_record_is_lost() -> None:
+    channel, lost = Timed(), reading("lost")
+    channel.offer(lost, [raw(1)])
+    channel.set_aside(channel.started(), due_s=9.0)
+    channel.offer(reading("kept"), [raw(2), raw(3)])
+    assert channel.worked_off() == []
+    channel.close(lost, lost=True)
+    assert channel.worked_off() == [2, 3]
+
+
+def test_a_key_keeps_its_order_after_a_record_was_released_twice() -> None:
+    channel = Timed()
+    channel.offer(reading(), [raw(1)])
+    released = channel.started()
+    channel.release(released)
+    assert channel.confirm([released]) == []
+    channel.release(released)
+    channel.offer(reading(), [raw(1), raw(2)])
+    assert [number(each) for each in channel.all_started()] == [1]
+
+
+def test_a_key_that_is_not_valid_unicode_is_delivered_in_order() -> None:
+    channel = Timed(lanes=4)
+    channel.offer(reading(), [raw(n, "\ud83d") for n in range(3)])
+    (first,) = channel.all_started()
+    channel.settle(first)
+    assert channel.worked_off() == [1, 2]
 
 
 def test_records_without_a_key_do_not_block_each_other() -> None:
@@ -419,6 +458,15 @@ def test_the_filter_leaves_out_what_a_split_has_given_to_another_shard() -> None
     (mine,) = channel.all_started()
     assert (mine.position, mine.partition_key) == (("7", 1), keys[True])
     assert channel.outside_range == 1
+
+
+def test_the_filter_keeps_a_record_whose_explicit_hash_key_is_not_a_number() -> None:
+    user_record = number_field(1, 0) + number_field(2, 0) + field(3, b"kept")
+    data = sealed(field(1, b"a") + field(2, b"not a number") + field(3, user_record))
+    channel = Timed(filters=True)
+    shard = ShardProgress(stream="orders", shard_id="shard", hash_range=(0, 1))
+    channel.offer(shard, [raw(7, "outer", data)])
+    assert [each.raw["Data"] for each in channel.all_started()] == [b"kept"]
 
 
 def test_a_large_aggregate_does_not_overfill_the_channel() -> None:

@@ -345,3 +345,17 @@ def test_the_caught_up_time_is_stored(library):
 
     library.fill(KCL_3)
     assert [row.caught_up_ms for row in asyncio.run(main())] == [5]
+
+
+def test_a_start_at_latest_is_refused_if_it_would_skip_the_backlog_of_a_kcl_lease(library):
+    """The KCL's application named another creation time, so its checkpoint is not used."""
+    library.fill(MULTI_STREAM | {"leaseKey": {"S": f"000000000000:orders:1:{SHARD}"}})
+
+    async def main():
+        store, leases = await opened(multi_stream=True)
+        await store.close()
+        leases.check_first_start(at_latest=False)
+        with pytest.raises(LeaseTableError, match="would skip the waiting records"):
+            leases.check_first_start(at_latest=True)
+
+    asyncio.run(main())

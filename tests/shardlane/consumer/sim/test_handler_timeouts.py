@@ -231,3 +231,13 @@ async def test_hung_keys_recover_within_two_minutes_of_a_manual_redrive(stage):
 def test_the_timeout_is_validated(value, message):
     with pytest.raises(SettingsError, match=message):
         Subscription("orders", handler_timeout_s=value)
+
+
+async def test_a_hung_record_is_attempted_again_if_no_new_key_may_be_parked(stage):
+    service = Service(stage, lambda number: number == 2 and not service.timeouts)
+    lot = ParkingLot(consumer="app", store=service.store)
+    service.policy = FailurePolicy.park(lot, max_new_keys=0)
+    put(stage, 10)
+    service.start(8)
+    await asyncio.sleep(70)
+    assert (len(service.timeouts), set(service.written), service.parked) == (1, set(range(10)), {})

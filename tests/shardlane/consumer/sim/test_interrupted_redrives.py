@@ -192,3 +192,29 @@ async def test_a_retry_that_waited_for_a_lane_does_not_start_after_its_hold_expi
     await asyncio.sleep(1_000)
     calls = [data for each, data in zip(stage.seen, stage.data, strict=True) if each.key == retried]
     assert calls == ["0", "0", "1"]
+
+
+async def queue_redrive_behind_a_call(stage, policy, call_s):
+    """Return a worker whose redrive waits for its only lane, which is busy for ``call_s``."""
+    subscription = start(stage, policy, lambda record: asyncio.sleep(call_s), None)
+    await asyncio.sleep(45)
+    stage.put("slow", "bob")
+    await asyncio.sleep(16)
+    return subscription
+
+
+async def test_a_redriven_record_that_waits_for_a_lane_does_not_start_late_in_a_drain(stage):
+    store, policy = lot_with_keys(stage, [parked_key()])
+    await stage.stop(await queue_redrive_behind_a_call(stage, policy, 35))
+    assert (stage.data, remaining(store)) == (["slow"], {"alice": (1, False)})
+
+
+async def test_a_redriven_record_that_waits_for_a_lane_does_not_start_after_a_takeover(stage):
+    store, policy = lot_with_keys(stage, [parked_key(reason=HUNG)], 2)
+    await queue_redrive_behind_a_call(stage, policy, 100)
+    assert store.release(store.key(CONSUMER, ALICE))
+    other = start(stage, policy, None, None)
+    await asyncio.sleep(1)
+    await other.redrive(["alice"])
+    await asyncio.sleep(120)
+    assert (stage.data, remaining(store)) == (["slow", "0", "1"], {})
