@@ -24,6 +24,7 @@ from shardlane.errors import ParkingError
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore, key_hash
 from tests.support.allocations import peak_bytes
+from tests.support.entries import SHARD
 from tests.support.faulty_store import hooked
 from tests.support.stepped_clock import SteppedClock
 
@@ -418,17 +419,50 @@ def test_a_throttled_checkpoint_is_repeated_at_shutdown():
     assert engine.checkpoints == [("1", 0)]
 
 
-def test_a_batch_that_raises_is_retried_before_it_is_checkpointed(incident):
-    errors = [ParkingError("the table does not exist")] * 2
+def engine_with_table_errors(incident, handler, rejected):
+    """Return an engine whose table rejects one request for each name in the list ``rejected``."""
 
     def before(name):
-        if name == "keys" and errors:
-            raise errors.pop()
+        if name in rejected:
+            rejected.remove(name)
+            raise ParkingError("access denied")
 
     lot = ParkingLot(consumer="billing", store=hooked(incident.store, before))
-    engine = incident.engine(failing(0, "", incident.seen), on_failure=FailurePolicy.park(lot))
+    return incident.engine(handler, on_failure=FailurePolicy.park(lot, attempts=1))
+
+
+@pytest.mark.parametrize("name", ["keys", "count_attempt"], ids=["batch", "initialize"])
+def test_records_are_handled_before_their_checkpoint_despite_a_table_error(incident, name):
+    engine = engine_with_table_errors(incident, failing(0, "", incident.seen), rejected := [name])
     engine.deliver([("alice", "a1"), ("alice", "a2")])
-    assert (errors, incident.seen, engine.checkpoints[-1]) == ([], ["a1", "a2"], ("2", 0))
+    assert (rejected, incident.seen, engine.checkpoints[-1]) == ([], ["a1", "a2"], ("2", 0))
+
+
+def test_redrives_continue_after_one_has_raised(incident):
+    engine = engine_with_table_errors(incident, failing(1, "a1", incident.seen), rejected := [])
+    engine.deliver([("alice", "a1")])
+    rejected.append("acquire")
+    incident.redrive(engine, 3)
+    assert (rejected, incident.seen, incident.parked) == ([], ["a1"], set())
+
+
+def test_a_lease_lost_while_the_first_record_fails_stops_the_batch(incident):
+    policy = FailurePolicy.stop(attempts=1)
+    engine = incident.engine(failing(1, "a1", incident.seen), on_failure=policy)
+    engine.processor.initialize(SimpleNamespace(shard_id=SHARD, sequence_number="7"))
+    engine.refusal = "ShutdownException"
+    engine.deliver([("alice", "a1")], first=8)
+    assert (incident.seen, engine.checkpoints) == ([], [])
+
+
+def test_stop_ends_the_retries_and_leaves_the_record_to_the_next_owner(monkeypatch):
+    monkeypatch.setattr(kcl, "_stopping", threading.Event())
+    seen, policy = [], FailurePolicy.stop(attempts=1)
+    engine = Engine(kcl.KeyedRecordProcessor(STREAM, failing(1, "b1", seen), on_failure=policy))
+    kcl.stop()
+    engine.deliver([("alice", "a1"), ("bob", "b1")])
+    engine.end_shard()
+    assert (seen, engine.checkpoints) == (["a1"], [("1", 0)])
 
 
 def test_records_of_another_stream_are_redriven_only_on_request(incident):

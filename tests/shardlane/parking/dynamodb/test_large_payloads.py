@@ -4,9 +4,11 @@ import pytest
 
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from tests.shardlane.parking.billing import Billing
 from tests.shardlane.parking.dynamodb.table_helpers import Proxy, client_error, items
 from tests.shardlane.parking.lots import ALICE, CONSUMER, TABLE, parked
 from tests.shardlane.parking.open_lots import opened, record
+from tests.support.entries import sequence
 from tests.support.faulty_store import hooked
 
 LARGE = b"a" * 400_000
@@ -49,3 +51,24 @@ def test_parts_survive_a_lost_response(dynamodb):
     lot.park_first(record(0, data=LARGE), "bad", 1)
     lot.park_behind([record(1, data=LARGE)])
     assert [dynamodb.payload(each) for each in dynamodb.parked(CONSUMER, ALICE)] == [LARGE] * 2
+
+
+def test_parts_survive_when_the_client_repeats_a_request_that_succeeded(dynamodb):
+    class Repeating(Proxy):
+        def transact_write_items(self, **request):
+            self.client.transact_write_items(**request)
+            return self.client.transact_write_items(**request)
+
+    store = DynamoDBParkingStore(TABLE, client=Repeating(dynamodb))
+    opened(store).park_first(record(0, data=LARGE), "bad", 1)
+    assert [dynamodb.payload(each) for each in dynamodb.parked(CONSUMER, ALICE)] == [LARGE]
+
+
+def test_redrive_handles_only_the_records_before_one_whose_parts_are_missing(dynamodb):
+    lot, billing = opened(dynamodb), Billing(dynamodb)
+    lot.park_first(record(0), "bad", 1)
+    lot.park_behind([record(1, data=LARGE)])
+    lot.park_behind([record(2)])
+    dynamodb.delete_payload(dynamodb.parked(CONSUMER, ALICE)[1])
+    assert billing.redrive([ALICE])[ALICE]["at"] == sequence(1)
+    assert (billing.handled, dynamodb.depth(CONSUMER, ALICE)) == ([("alice", 0)], 2)

@@ -1,4 +1,4 @@
-"""A redrive in another process lifts a key while a batch is parking one of the key's records."""
+"""Another process parks or lifts a key while a batch is parking one of the key's records."""
 
 import contextvars
 import threading
@@ -47,6 +47,14 @@ def test_a_record_that_crashed_is_attempted_if_its_key_is_lifted_before_it_can_b
     race.before = {"park_first": race.park_elsewhere, "park_behind": race.redrive_elsewhere}
     assert reported(race.app.function(race.write)(event, Context())) is None
     assert (race.written, race.app.parked()) == ([0, 1], {})
+
+
+def test_a_failed_record_is_kept_if_another_record_was_just_parked_at_its_position():
+    race = Race()
+    race.before["park_first"] = race.park_elsewhere
+    assert reported(race.app.function(reject)(event_from([("a", 1)]), Context())) is None
+    race.redrive_elsewhere()
+    assert race.written == [0, 1]
 
 
 def test_an_unkeyed_record_is_parked_although_its_key_is_lifted_before_the_hold():
