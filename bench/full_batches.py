@@ -1,67 +1,69 @@
-"""Measures the CPU time and peak resident memory of a function that receives a 6 MB event.
+"""Measures the peak resident memory and CPU time of a function that receives 6 MB events.
 
-``python -m bench.processor`` runs this module in a new process for each measurement.
+    python -m bench.full_batches
+
+Each run starts a new process under Lambda's runtime client, and invokes it until its memory levels
+off. The figures depend on glibc's allocator, which Lambda uses, so they are measured only on Linux.
 """
 
 from __future__ import annotations
 
+import argparse
+import asyncio
 import json
-import resource
-import subprocess
 import sys
+import tempfile
 import time
-from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from statistics import quantiles
-from typing import Any
+from statistics import median
+from typing import NamedTuple
 
-from aws_lambda_powertools.utilities.batch import process_partial_response
-
-from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
-from shardlane.telemetry import BatchMetrics
-from tests.support.entries import Context, entry
+from bench.table_stub import empty_tls_table
+from shardlane_lab.aws.sandbox import FunctionConfig, Sandbox, VisiblePackages
+from shardlane_lab.aws.visible_packages import hide_undeployed_packages
+from tests.support.entries import entry
 from tests.support.packed import packed
 
 SHAPES = {
-    "plain": "10,000 plain records",
-    "aggregates": "100 aggregates of 400 records",
-    "deaggregated": "The same through aws-kinesis-agg",
-    "parts": "25 aggregates of 400 that Lambda has unpacked",
-    "decoded": "1,000 orders that the function decodes, with key=",
+    "large": ("100 records of 45 KB", 100),
+    "plain": ("10,000 plain records", 10_000),
+    "aggregates": ("100 aggregates of 400 records", 40_000),
+    "deaggregated": ("100 aggregates of 400 records, through aws-kinesis-agg", 40_000),
+    "parts": ("25 aggregates of 400 that Lambda has unpacked", 10_000),
+    "decoded": ("1,000 orders that the function decodes, with key=", 1_000),
 }
-INVOCATIONS = 3
-"""The number of invocations in each process.
-
-The peak memory appears only after the first invocation, because the processor still holds the
-previous batch's results when the next batch arrives.
-"""
-
-
-def report(rounds: int, folder: Path) -> Iterator[str]:
-    """Measures each kind of batch in ``SHAPES``, and yields the lines of the report.
-
-    The caller must first set the AWS environment variables to a DynamoDB endpoint with an empty
-    parking table, because the measured processes inherit those variables.
-    """
-    yield f"{'Full batches':52} {'CPU ms (quartiles)':>20} {'peak MiB (quartiles)':>22}"
-    path = folder / "event.json"
-    for shape, name in SHAPES.items():
-        path.write_text(event_json(shape))
-        command = [sys.executable, "-m", "bench.full_batches", shape, str(path)]
-        runs = [json.loads(subprocess.check_output(command)) for _ in range(rounds)]
-        cpu_ms, peak_mib = map(_summarize, zip(*runs, strict=True))
-        yield f"{name:52} {cpu_ms:>20} {peak_mib:>22}"
+"""The description of each kind of event, and the number of handler calls that it causes."""
+SETUPS = {
+    "powertools": {},
+    "1-worker": {"WORKERS": "1"},
+    "4-workers": {"WORKERS": "4"},
+    "4-workers-1-arena": {"WORKERS": "4", "MALLOC_ARENA_MAX": "1"},
+    "16-workers": {"WORKERS": "16"},
+    "16-workers-1-arena": {"WORKERS": "16", "MALLOC_ARENA_MAX": "1"},
+}
+DEPLOYED_MODULES = (
+    *("shardlane", "aws_lambda_powertools", "typing_extensions"),
+    *("aws_kinesis_agg", "google"),
+)
+STEADY_EVENTS = 20
+MAX_STEADY_GROWTH = 0.02
+MAX_EVENTS = 300
 
 
-def _summarize(values: Sequence[float]) -> str:
-    low, median, high = quantiles(values, n=4, method="inclusive")
-    return f"{median:.0f} ({low:.0f}–{high:.0f})"
+class Run(NamedTuple):
+    peak_mib: int
+    cpu_ms: float
+    """The mean of the warm invocations, including the runtime client's work."""
+    events: int
 
 
 def event_json(shape: str) -> str:
     if shape in ("plain", "parts"):
         payloads = [_encode_order(number, lines=0) for number in range(10_000)]
+    elif shape == "large":
+        payloads = [json.dumps({"id": 1, "note": "x" * 45_000}).encode()] * 100
     elif shape == "decoded":
         payloads = [_encode_order(number, lines=78) for number in range(1_000)]
     else:
@@ -87,47 +89,82 @@ def _encode_order(number: int, lines: int) -> bytes:
     ).encode()
 
 
-def _prepare_event(shape: str, event: dict[str, Any]) -> dict[str, Any]:
-    if shape == "deaggregated":
-        from aws_kinesis_agg.deaggregator import deaggregate_records
-
-        return {"Records": deaggregate_records(event["Records"])}
-    if shape == "decoded":
-        for record in event["Records"]:
-            record["order"] = json.loads(b64decode(record["kinesis"]["data"]))
-    return event
+def has_leveled_off(peaks_mib: Sequence[int]) -> bool:
+    """Returns whether the last ``STEADY_EVENTS`` events have barely raised the peak."""
+    earlier = peaks_mib[:-STEADY_EVENTS]
+    return bool(earlier) and peaks_mib[-1] <= earlier[-1] * (1 + MAX_STEADY_GROWTH)
 
 
-def measure(shape: str, path: Path) -> tuple[float, float]:
-    """Returns the mean CPU milliseconds of the warm invocations, and the peak MiB."""
-    lot = ParkingLot(consumer="bench", table="parking")
-    key = (lambda record: record["order"]["customer"]) if shape == "decoded" else None
-    processor = KeyedBatchProcessor(on_failure=FailurePolicy.park(lot), key=key)
-    processor.metrics = BatchMetrics(lot.consumer, write=lambda line: None)
-
-    def handle(record: Record) -> None:
-        _ = record["order"] if shape == "decoded" else record.json()
-
-    @processor.entrypoint
-    def function(event: dict[str, Any], context: Any) -> Any:
-        return process_partial_response(_prepare_event(shape, event), handle, processor, context)
-
-    times_s = []
-    for _ in range(INVOCATIONS):
-        event = json.loads(path.read_bytes())
-        began_s = time.process_time()
-        response = function(event, Context())
-        times_s.append(time.process_time() - began_s)
-        assert response == {"batchItemFailures": []}
-    return 1e3 * sum(times_s[1:]) / (INVOCATIONS - 1), _read_peak_mib()
+def _configure_function(variables: Mapping[str, str]) -> FunctionConfig:
+    """Returns the function without access to optional packages, such as ``awscrt``, which boto3
+    would load into its memory."""
+    function = FunctionConfig(
+        name="bench",
+        handler="full_batch_function.lambda_handler",
+        code_folder=Path(__file__).parent,
+        environment=variables,
+        timeout_s=300,
+    )
+    runtime = hide_undeployed_packages(function).visible_packages
+    assert runtime is not None
+    packages = VisiblePackages([*runtime.modules, *DEPLOYED_MODULES], runtime.distributions)
+    return replace(function, visible_packages=packages)
 
 
-def _read_peak_mib() -> float:
-    if sys.platform == "darwin":
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-    # Read the peak from /proc, because on Linux ru_maxrss includes the parent process's memory.
-    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 2**10
+async def measure(shape: str, setup: str, table: Mapping[str, str]) -> Run:
+    """Measures one new process. ``table`` has the AWS variables of an empty parking table."""
+    function = _configure_function({"SHAPE": shape, **SETUPS[setup]})
+    event = event_json(shape).encode()
+    _, calls = SHAPES[shape]
+    peaks_mib: list[int] = []
+    cpu_s = []
+    with tempfile.TemporaryDirectory() as folder:
+        sandbox = Sandbox(function, table, "bench", lambda line: None, Path(folder))
+        try:
+            while not has_leveled_off(peaks_mib):
+                if len(peaks_mib) == MAX_EVENTS:
+                    raise RuntimeError(f"memory still grows after {MAX_EVENTS} events: {peaks_mib}")
+                result = await sandbox.run(event)
+                assert not result.failed, result.error
+                assert result.payload["handled"] == calls, result.log_lines
+                assert result.max_memory_mb is not None
+                peaks_mib.append(result.max_memory_mb)
+                cpu_s.append(result.payload["cpu_s"])
+        finally:
+            await sandbox.stop()
+    return Run(peaks_mib[-1], 1e3 * (cpu_s[-1] - cpu_s[0]) / (len(cpu_s) - 1), len(cpu_s))
+
+
+def _summarize(values: Sequence[float]) -> str:
+    return f"{median(values):.0f} ({min(values):.0f}–{max(values):.0f})"
+
+
+def _print_row(name: str, *cells: str) -> None:
+    print(f"{name:56}", *(f"{cell:>18}" for cell in cells), flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.full_batches", description=__doc__)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--only", nargs="+", choices=SHAPES, default=list(SHAPES))
+    parser.add_argument("--setups", nargs="+", choices=SETUPS, default=list(SETUPS))
+    args = parser.parse_args()
+    if args.runs < 1:
+        parser.error(f"--runs must be at least 1, got {args.runs}")
+    if sys.platform != "linux":
+        parser.error(f"this benchmark measures memory only on Linux, got {sys.platform}")
+    with empty_tls_table() as table:
+        for shape in args.only:
+            _print_row(SHAPES[shape][0], "peak MiB (range)", "CPU ms (range)", "events (range)")
+            # Powertools does not unpack aggregates.
+            setups = [name for name in args.setups if (shape, name) != ("aggregates", "powertools")]
+            rounds = [
+                [asyncio.run(measure(shape, setup, table)) for setup in setups]
+                for _ in range(args.runs)
+            ]
+            for setup, *runs in zip(setups, *rounds, strict=True):
+                _print_row(f"  {setup}", *map(_summarize, zip(*runs, strict=True)))
 
 
 if __name__ == "__main__":
-    print(json.dumps(measure(sys.argv[1], Path(sys.argv[2]))))
+    main()

@@ -3,8 +3,7 @@
     python -m bench.processor
 
 Both process the same events alternately in one process, and each round gives one ratio. The
-exit status is 1 if a median ratio exceeds its limit. A second table gives the CPU time and peak
-memory of full batches.
+exit status is 1 if a median ratio exceeds its limit. ``bench.full_batches`` measures memory.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -29,7 +27,6 @@ from aws_lambda_powertools.utilities.batch import (
 )
 from aws_lambda_powertools.utilities.data_classes.kinesis_stream_event import KinesisStreamRecord
 
-from bench import full_batches
 from bench.ratios import HEADER, Result
 from bench.table_stub import empty_tls_table
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, Record
@@ -236,10 +233,7 @@ def main() -> int:
         # With this variable, the processor watches for timeouts as it does in Lambda.
         os.environ.update(AWS_LAMBDA_RUNTIME_API="127.0.0.1:9", TMPDIR=folder)
         results = [*measured(args.rounds), *with_real_client(args.rounds)]
-        print(HEADER, *results, "", sep="\n")
-        with empty_tls_table() as table:
-            os.environ.update(table)
-            print(*full_batches.report(max(2, args.rounds // 4), Path(folder)), sep="\n")
+    print(HEADER, *results, sep="\n")
     return 0 if all(result.met for result in results) else 1
 
 
