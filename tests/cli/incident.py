@@ -39,7 +39,7 @@ class Incident(Function):
         )
         now_ms = staticmethod(lambda: 1000 * (time.time() + self.ahead_s))
         monkeypatch.setattr(SystemClock, "wall_ms", now_ms)
-        for module in ("redrive.keys", "repair.holds", "repair.first_record"):
+        for module in ("redrive.keys", "repair.holds"):
             monkeypatch.setattr(f"shardlane_cli.{module}.time", self)
 
     def reset(self):

@@ -25,6 +25,7 @@ from shardlane_cli.common.terminal import (
 )
 from shardlane_cli.common.text import format_options, printable
 from shardlane_cli.lot.location import Lot, format_position, format_suggested_command
+from shardlane_cli.repair.first_record import format_backup_name
 
 RECORDS_PER_PAGE = 5
 _JSON_FIELDS = (
@@ -73,14 +74,24 @@ def print_key_details(lot: Lot, key: ParkedKey, args: argparse.Namespace, limit:
         )
         if record.replaced_ms:
             print(f"    payload replaced {format_time(record.replaced_ms)}")
+    _print_repair_commands(key, head, args)
+
+
+def _print_repair_commands(key: ParkedKey, head: Parked, args: argparse.Namespace) -> None:
     if key.key in (args.key or ()):
         words = format_options(key=key.key)
     else:
         words = format_options(key_hash=key.key_hash[:DISPLAYED_HASH_DIGITS])
-    replace = (*words, "--replace-first", "payload.json", "--sequence", format_position(head))
+    sequence = ("--sequence", format_position(head))
+    replace = (*words, "--replace-first", "payload.json", *sequence)
+    # Unlike the skip command, --skip-first also deletes a record whose crash has stored no error.
+    backup = ("--save-original", format_backup_name(head))
+    skip = (*words, "--skip-first", "cannot succeed", *backup, *sequence)
     print("\nSave the first record's payload (or use --event to export a test event):")
     print(f"{format_suggested_command(args, 'parked', *words, '--payload')} > payload.json")
     print(f"After correcting the payload:\n{format_suggested_command(args, 'redrive', *replace)}")
+    print("If the record can never succeed, back it up and skip it:")
+    print(format_suggested_command(args, "redrive", *skip))
     print(f"After fixing the handler:\n{format_suggested_command(args, 'redrive', *words)}")
 
 

@@ -24,6 +24,7 @@ from shardlane_cli.common.text import printable
 from shardlane_cli.lot.location import Lot, batched, format_position, format_suggested_command
 from shardlane_cli.redrive.function import FunctionRedrive, KeyResult
 from shardlane_cli.repair.batch_holds import IGNORE_HOLDS_FLAG, is_held_by_batch
+from shardlane_cli.repair.holds import describe_holds
 
 MAX_LISTED_KEYS = 100
 """The maximum number of keys to redrive and report one by one. A larger selection is redriven in
@@ -103,6 +104,8 @@ class KeyRedrive:
             self._done, self._failed = self._done + 1, self._failed + has_failed
             if self._total <= MAX_LISTED_KEYS or (has_failed and self._failed <= MAX_LISTED_KEYS):
                 _print_result(result, self._args.keys)
+                if result.end == "not held":
+                    print(f"  {describe_holds(self._lot, [result.key.key_hash])}", flush=True)
             elif has_failed and self._failed == MAX_LISTED_KEYS + 1:
                 command = format_suggested_command(self._args, "parked")
                 print(f"Further failures are only counted. To list them:\n{command}")

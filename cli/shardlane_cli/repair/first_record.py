@@ -12,11 +12,10 @@ import os
 import re
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 from shardlane.errors import ShardlaneError
-from shardlane.parking.editing import KeyEditor
+from shardlane.parking.editing import KeyEditor, record_at
 from shardlane.parking.operations import ReplaceResult, read_payload, replace_first
 from shardlane.parking.stores import Parked, ParkedKey, key_hash
 from shardlane_cli.common.files import InputError, decode, parse_json, read_bytes
@@ -58,14 +57,18 @@ _BULK_CALL_ERROR_WARNING = (
 )
 
 
+def format_backup_name(record: Parked) -> str:
+    """Returns the default name of the file that keeps the record's current payload."""
+    revision = re.sub(r"\W", "", record.rev)
+    return f"original-{record.key_hash[:DISPLAYED_HASH_DIGITS]}-{revision}.bin"
+
+
 class FirstRecord:
     def __init__(self, args: argparse.Namespace, lot: Lot, key: ParkedKey, head: Parked) -> None:
         self._args, self._lot, self._key, self._head = args, lot, key, head
         self._batch_holds = BatchHolds(args, lot, [key])
         folder = Path() if os.access(".", os.W_OK) else Path(tempfile.gettempdir())
-        revision = re.sub(r"\W", "", head.rev)
-        name = f"original-{key.key_hash[:DISPLAYED_HASH_DIGITS]}-{revision}.bin"
-        self._backup: Path = args.save_original or folder / name
+        self._backup: Path = args.save_original or folder / format_backup_name(head)
         identity = key_hash(f"{lot.table_name} {lot.consumer} {key.key}")[:DISPLAYED_HASH_DIGITS]
         self._marker = self._backup.parent / f"unfinished-repair-{identity}"
 
@@ -111,16 +114,15 @@ class FirstRecord:
             return None
         self._save_backup(to_save)
         self._batch_holds.take_over()
-        outcome = replace_first(store, self._head, payload)
-        for wait_s in holds.BUSY_WAITS_S:
-            if outcome is ReplaceResult.BUSY:
-                time.sleep(wait_s)
-                outcome = replace_first(store, self._head, payload)
+        outcome, hashes = ReplaceResult.BUSY, [self._key.key_hash]
+        for _ in holds.wait_for_holds(self._lot, hashes):
+            if (outcome := replace_first(store, self._head, payload)) is not ReplaceResult.BUSY:
+                break
         if outcome is not ReplaceResult.REPLACED:
-            print(
-                wrap_text(f"The payload was not replaced: {_REJECTION_MESSAGES[outcome]}"),
-                file=sys.stderr,
-            )
+            problem = _REJECTION_MESSAGES[outcome]
+            if outcome is ReplaceResult.BUSY:
+                problem += f" {holds.describe_holds(self._lot, hashes)}"
+            print(wrap_text(f"The payload was not replaced: {problem}"), file=sys.stderr)
             return None
         print("Replaced the payload.", flush=True)
         (result,) = redrive.results([self._key])
@@ -134,21 +136,32 @@ class FirstRecord:
         action = f"redrive the key, permanently deleting this record{warning}"
         if not self._confirm(action, original):
             return None
-        if not self._is_confirmed_record(self._lot.head(self._key)):
-            raise ShardlaneError(
-                "the key's first record changed in the meantime. Nothing was deleted"
-            )
+        self._require_confirmed_record()
         self._save_backup(original)
         self._batch_holds.take_over()
         if self._args.function is None:
             result = self._skip_in_table(redrive)
         else:
-            # The Lambda function deletes the record, so the operator needs no write access to the
-            # parking table.
-            function = redrive.function(self._head.rev)
-            (result,) = function.redrive([self._key], self._args.skip_first)
+            result = self._skip_through_function(redrive)
         if not result.skipped and result.end not in _UNFINISHED_OUTCOMES:
             print("The key's first record changed in the meantime. Nothing was skipped.")
+        return result
+
+    def _skip_through_function(self, redrive: KeyRedrive) -> KeyResult:
+        """Has the Lambda function delete the record, so that the operator needs no write access to
+        the parking table."""
+        lot, hash_ = self._lot, self._key.key_hash
+        function, result = redrive.function(self._head.rev), KeyResult(self._key, "not held")
+        for _ in holds.wait_for_holds(lot, [hash_]):
+            self._require_confirmed_record()
+            (result,) = function.redrive([self._key], self._args.skip_first)
+            if result.skipped or result.end != "not held":
+                break
+        # The function reports nothing if a later record crashes it or hangs.
+        if result.end == "error" and not record_at(
+            lot.store, lot.consumer, hash_, self._head.place
+        ):
+            print("The record is no longer parked, but the key's redrive did not finish.")
         return result
 
     def _skip_in_table(self, redrive: KeyRedrive) -> KeyResult:
@@ -165,6 +178,12 @@ class FirstRecord:
         (result,) = redrive.results([self._key])
         result.skipped = skipped
         return result
+
+    def _require_confirmed_record(self) -> None:
+        if not self._is_confirmed_record(self._lot.head(self._key)):
+            raise ShardlaneError(
+                "the key's first record changed in the meantime. Nothing was deleted"
+            )
 
     def _is_confirmed_record(self, head: Parked | None) -> bool:
         return head is not None and head.rev == self._head.rev

@@ -35,14 +35,14 @@ from shardlane_cli.lot.location import Lot
 from shardlane_cli.lot.reasons import Summary
 from shardlane_cli.redrive.keys import KeyRedrive
 from shardlane_cli.repair.batch_holds import BatchHolds
-from shardlane_cli.repair.holds import edit_keys
+from shardlane_cli.repair.holds import describe_holds, edit_keys
 from shardlane_cli.repair.new_file import check_new_file, translate_write_errors, write_new_file
 from shardlane_cli.repair.record_file import RecordId, format_line, read_records
 from shardlane_cli.repair.spool import Span, Spool
 
 
 class Status(Enum):
-    PENDING = "not changed, because a batch or a redrive holds the key. Repeat the command"
+    PENDING = "not changed, because a batch or a redrive holds the key"
     CORRECTED = "corrected"
     RESTORED = "restored to the original payload, which will probably fail again"
     SKIPPED = "skipped"
@@ -165,7 +165,6 @@ class Plan:
         holds.take_over()
         if pending:
             self._apply(pending)
-            _print_change_statuses(pending)
         parked = self._find_keys_to_redrive()
         exit_code = KeyRedrive(args, clients, self.lot, len(parked)).run(parked)
         return 1 if self._find_incomplete_keys() else exit_code
@@ -231,7 +230,11 @@ class Plan:
             if editor and editor.deleted:
                 editor.lift()
 
-        edit_keys(self.lot, by_key, edit)
+        held = edit_keys(self.lot, by_key, edit)
+        _print_change_statuses(pending)
+        if held:
+            advice = f"{describe_holds(self.lot, held)} Repeat the command when the key is free."
+            print(wrap_text(advice), flush=True)
 
     def _apply_change(self, editor: KeyEditor, change: Change) -> Status:
         if (record := editor.record_at(change.id.place)) is None:

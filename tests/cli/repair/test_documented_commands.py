@@ -71,3 +71,21 @@ def test_a_block_runs_as_printed(name, lot, monkeypatch, capsys):
         assert lot.parked() == before
     else:
         assert (len(lot.parked()) < 2) == is_changing, capsys.readouterr()
+
+
+def test_removing_every_record_deletes_only_what_the_export_contains(incident):
+    export, skip = (words[1:] for words in commands(named("repair-remove-all").text))
+    orders = [(f"key-{key}", bad(n)) for key in range(5) for n in range(3)]
+    for key, order in orders:
+        incident.send(key, order)
+    assert main(export) == 0
+    incident.send("key-0", bad(3))
+    assert main([*skip, "--yes"]) == 1
+    saved = [(line["key"], json.loads(line["data"])) for line in lines("parked.jsonl")]
+    assert sorted(saved, key=str) == orders
+    assert incident.parked() == {"key-0": [bad(3)]}
+
+    assert main(export) == 2  # An export never replaces a file.
+    Path("parked.jsonl").rename("first.jsonl")
+    assert (main(export), main([*skip, "--yes"])) == (0, 0)
+    assert (incident.parked(), incident.handled) == ({}, {})

@@ -105,7 +105,8 @@ def test_the_next_record_is_safe_if_the_first_is_handled_just_before_the_skip(
 
 
 def test_a_record_that_a_redrive_is_running_is_not_replaced(incident, run, function, monkeypatch):
-    monkeypatch.setattr("shardlane_cli.repair.holds.BUSY_WAITS_S", (0,))
+    # The redrive takes the key between the command's check of the hold and its change.
+    monkeypatch.setattr("shardlane_cli.repair.holds.wait_for_holds", lambda _, hashes: [hashes])
     bill, errors = function.bill, []
 
     def replace_meanwhile(record):
@@ -168,8 +169,7 @@ def test_keys_stay_text_and_the_suggested_command_works(key, run, function, dyna
     assert function.billed == [1]
 
 
-def test_a_brief_hold_is_waited_for_except_when_skipping(incident, run, dynamodb, monkeypatch):
+def test_a_brief_hold_is_waited_for(incident, run, dynamodb, monkeypatch):
     held = dynamodb.acquire(dynamodb.key(CONSUMER, ALICE), "schedule", 1, 2**50)
     monkeypatch.setattr("time.sleep", lambda _: dynamodb.release(held))
-    assert "held by another" in run("redrive", *KEY, "--skip-first", "x", "--yes", status=1).out
     assert "KeyError" in run("redrive", *KEY, "--yes", status=1).out
