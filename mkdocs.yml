@@ -35,6 +35,7 @@ nav:
       - Production checklist: getting-started/checklist.md
   - The app:
       - Deploy this repository's app: getting-started/deploy.md
+      - Measure your own stream: getting-started/measure.md
       - Add your own consumer: getting-started/own-consumer.md
       - Verify shardlane in your account: lab/deploying.md
   - Build:
