@@ -48,3 +48,20 @@ def test_git_ignores_every_payload_file_that_a_page_or_message_suggests(tmp_path
         Path(name).touch()
         Path("examples", name).touch()
     assert files_that_git_would_add() == [".gitignore"]
+
+
+def test_git_adds_the_owners_data_files_but_no_backup_beside_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    owned = [
+        "functions/billing/schemas/order.json",
+        "layers/rates/rates.jsonl",
+        "results/round-1/samples.jsonl",
+        "stacks/schemas/response.json",
+        "tests/data/orders.jsonl",
+        "tests/events/event.json",
+    ]
+    for path in map(Path, owned):
+        path.parent.mkdir(parents=True)
+        for name in (path.name, "backup-1a.jsonl", "given-up-billing-1a.json", "payload.json"):
+            path.with_name(name).touch()
+    assert files_that_git_would_add() == [".gitignore", *owned]
