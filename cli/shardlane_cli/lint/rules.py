@@ -48,10 +48,10 @@ REGIONAL_METRICS = (
 
 
 class Rule(NamedTuple):
-    condition: str
-    """What the rule reports, as Markdown for the manual."""
     reason: str
     fix: str
+    condition: str = ""
+    """What the rule reports, as Markdown for the manual."""
 
 
 WARNING_RULES = (
@@ -77,59 +77,58 @@ _PROBABLY_UNLIMITED_RETRIES_MESSAGE = (
 )
 RULES = {
     "endless-retries": Rule(
-        "A mapping has no retry or age limit, and its function does not park.",
         "One record that cannot be processed blocks its shard until it expires. Records behind it "
         "that expire in the meantime are lost.",
         "Set MaximumRetryAttempts or MaximumRecordAgeInSeconds, together with an on-failure "
         "destination. To keep other keys moving, use KeyedBatchProcessor with FailurePolicy.park, "
         "and deploy it as docs/migration/deploying.md describes. If the shard should wait until "
         "someone intervenes, acknowledge this rule.",
+        "A mapping has no retry or age limit, and its function does not park.",
     ),
     "no-on-failure": Rule(
-        "A mapping has a retry or age limit, but no on-failure destination.",
         "After the last retry, Lambda discards the records. Only the opt-in DroppedEventCount "
         "metric shows the loss.",
         "Set DestinationConfig.OnFailure to an SQS queue, or to an S3 bucket to keep the payloads.",
+        "A mapping has a retry or age limit, but no on-failure destination.",
     ),
     "no-partial-responses": Rule(
-        "`ReportBatchItemFailures` is off.",
         "Lambda ignores the batchItemFailures in the response and treats those records as "
         "processed. If the function raises an error instead, Lambda retries the whole batch.",
         "Set FunctionResponseTypes to [ReportBatchItemFailures].",
+        "`ReportBatchItemFailures` is off.",
     ),
     "latest": Rule(
-        "A mapping starts at `LATEST`.",
         "A mapping can take several minutes to start, and some stack updates replace it. Records "
         "that arrive during that time are never read. An update or a pause can also skip the "
         "records of a shard that has not yet delivered one.",
         "Use TRIM_HORIZON, or AT_TIMESTAMP with the time of the deployment.",
+        "A mapping starts at `LATEST`.",
     ),
     "tumbling-window": Rule(
-        "A mapping has a tumbling window.",
         "Every response must return the window's state. KeyedBatchProcessor does not return it, so "
         "the state would be lost.",
         "Remove the window, or process it without KeyedBatchProcessor and acknowledge this rule.",
+        "A mapping has a tumbling window.",
     ),
     "empty-filter": Rule(
-        "A filter pattern is empty or invalid.",
         "A record passes if any pattern matches, and an empty pattern matches every record. The "
         "CDK silently turns a plain dictionary into an empty filter.",
         "Set Pattern to a JSON filter (in the CDK, use FilterCriteria.filter), or remove it.",
+        "A filter pattern is empty or invalid.",
     ),
     "batch-over-6mb": Rule(
-        "A full batch of records of `--record-bytes` does not fit into a Lambda event.",
         "A Lambda event is limited to 6 MB, including base64 encoding, so batches never reach the "
         "configured size.",
         "Lower BatchSize, or pass your actual record size with --record-bytes.",
+        "A full batch of records of `--record-bytes` does not fit into a Lambda event.",
     ),
     "few-retries": Rule(
-        f"A mapping allows fewer than {MIN_RETRIES} retries, and its function does not park.",
         "A timeout fails the whole batch, and KeyedBatchProcessor needs two timeouts to identify a "
         "record that hangs. Lambda can discard the batch before that, with its healthy records.",
         "Set MaximumRetryAttempts to 10 or more, within which a shard advances after timeouts.",
+        f"A mapping allows fewer than {MIN_RETRIES} retries, and its function does not park.",
     ),
     "policy-limits": Rule(
-        "The retry or age limit does not suit the function's `FAILURE_POLICY`.",
         "With park, only an outage or a backlog reaches the mapping's limits, and Lambda then "
         "discards healthy records. With stop and drop, both limits keep one record from blocking "
         "its shard until later records expire.",
@@ -139,105 +138,106 @@ RULES = {
         "both, for example to 10 and 3600. Lambda then discards a failing batch after 10 retries "
         "or one hour. Resending it from an on-failure queue is unordered, and works only within "
         "the stream's retention period. If you chose -1 with stop, acknowledge this rule.",
+        "The retry or age limit does not suit the function's `FAILURE_POLICY`.",
     ),
     "invalid-variable": Rule(
-        "shardlane would reject one of the function's environment variables.",
         "shardlane raises SettingsError when the function is imported, so every invocation fails "
         "and no record is handled.",
         "Correct the function's environment variable. If its code does not pass the environment to "
         "shardlane's failure_policy, acknowledge this rule.",
+        "shardlane would reject one of the function's environment variables.",
     ),
     "unsupported-filter": Rule(
-        "A filter pattern refers to a field other than `data`.",
         "Lambda supports Kinesis filters only on `data`, so a pattern on another field can discard "
         "every record, and no alarm reports it.",
         'Put the fields of the payload under `data`, as in {"data": {"type": ["order"]}}, or '
         "filter in the handler.",
+        "A filter pattern refers to a field other than `data`.",
     ),
     "data-filter": Rule(
-        "A filter pattern refers to `data`, so it discards every record that is not JSON.",
         "A filter pattern on `data` discards every record that is not JSON, including compressed "
         "records, malformed records and, without enhanced fan-out, KPL aggregates. They are not "
         "parked, and no alarm reports them.",
         "If your producers send only plain JSON, acknowledge this rule. Otherwise, filter in the "
         "handler.",
+        "A filter pattern refers to `data`, so it discards every record that is not JSON.",
     ),
     "small-function": Rule(
-        f"The timeout in seconds times the memory in MB is below {MIN_TIMEOUT_TIMES_MEMORY:,}.",
         "After a timeout, Lambda initializes the function again within the next invocation's "
         "timeout. If that does not fit, one slow call makes every later invocation time out before "
         "any record is handled.",
         f"Raise Timeout or MemorySize until their product reaches {MIN_TIMEOUT_TIMES_MEMORY:,}, "
         "such as 30 seconds at 128 MB. If the function starts quickly, acknowledge this rule.",
+        f"The timeout in seconds times the memory in MB is below {MIN_TIMEOUT_TIMES_MEMORY:,}.",
     ),
     "large-records": Rule(
-        f"The stream accepts records of more than {MAX_RECORD_KIB:,} KiB.",
         f"Lambda cannot receive a record of more than about {MAX_RECORD_KIB:,} KiB. It discards "
         "such a record, and later records of the same key overtake it.",
         f"Lower the stream's MaxRecordSizeInKiB to {MAX_RECORD_KIB}, or read it with a worker. If "
         "no producer sends such records, acknowledge this rule.",
+        f"The stream accepts records of more than {MAX_RECORD_KIB:,} KiB.",
     ),
     "durable-function": Rule(
-        "A durable function appears to use shardlane.",
         "A durable function replays its steps in order, but shardlane retries records in a "
         "different order on each run. A bad record can receive another record's result and be "
         "lost.",
         "Read the stream with a function that has no DurableConfig, and invoke the durable "
         "function from its record handler. If the function does not use shardlane, acknowledge "
         "this rule.",
+        "A durable function appears to use shardlane.",
     ),
     "vpc": Rule(
-        "The function is in a VPC, which needs a route to DynamoDB.",
         "A function with a parking table reads it under every failure policy, so it handles no "
         "record unless it can reach DynamoDB.",
         "Give the subnets a DynamoDB gateway endpoint or a route to a NAT gateway. If they have "
         "one, or the function has no parking table, acknowledge this rule.",
+        "The function is in a VPC, which needs a route to DynamoDB.",
     ),
     "auto-distribution": Rule(
-        "The stream's `RecordDistributionStrategy` is `AUTO`.",
         "Kinesis spreads the records of one partition key over several shards, so no consumer can "
         "process them in order.",
         "Set RecordDistributionStrategy to USER_PARTITION_KEY, or acknowledge this rule if order "
         "does not matter.",
+        "The stream's `RecordDistributionStrategy` is `AUTO`.",
     ),
     "log-level": Rule(
-        "The function's `ApplicationLogLevel` is `WARN` or higher.",
         "Lambda treats log lines without a level as INFO and discards them. This includes the "
         "embedded metrics of earlier shardlane versions, so parking alarms cannot fire. ERROR and "
         "FATAL also discard the warnings that identify failed records.",
         "Set ApplicationLogLevel to INFO. To keep WARN, deploy the current shardlane and "
         "acknowledge this rule.",
+        "The function's `ApplicationLogLevel` is `WARN` or higher.",
     ),
     "too-many-readers": Rule(
-        f"More than {MAX_READS_PER_S} readers poll one stream.",
         f"All polling readers share {MAX_READS_PER_S} reads and 2 MiB per second per shard. Each "
         "mapping polls at least once per second.",
         "Move some readers to enhanced fan-out, which gives each consumer its own throughput.",
+        f"More than {MAX_READS_PER_S} readers poll one stream.",
     ),
     "consumer-tags": Rule(
-        "A stream consumer has tags.",
         "Changing a tag, including an app-wide tag, replaces the consumer and its mapping.",
         "Remove the tags. In the CDK, pass exclude_resource_types="
         "['AWS::Kinesis::StreamConsumer'] to Tags.of(app).add(). If the consumer is already "
         "deployed, that also replaces it, so leave its tags unchanged and acknowledge this rule.",
+        "A stream consumer has tags.",
     ),
     "ignored-settings": Rule(
-        "A mapping has settings that do not apply to Kinesis.",
         "These settings apply only to other event sources, such as SQS or Kafka.",
         "Remove them. To control concurrency, use ParallelizationFactor. Above 1, keys inside "
         "aggregated (KPL) records lose their order.",
+        "A mapping has settings that do not apply to Kinesis.",
     ),
     "alarm-without-dimensions": Rule(
-        "An alarm uses a Kinesis, Lambda or SQS metric without the dimensions that it needs.",
         "AWS publishes this metric only with dimensions, so the alarm never receives data.",
         "Add the metric's dimensions, such as StreamName, FunctionName, EventSourceMappingUUID or "
         "QueueName.",
+        "An alarm uses a Kinesis, Lambda or SQS metric without the dimensions that it needs.",
     ),
     "not-checked": Rule(
-        "A resource's settings cannot be read from the template.",
         "The settings are missing or come from a macro or a condition, so a Kinesis mapping "
         "defined here cannot be checked.",
         "Lint the processed template, or check the deployed mappings with --stream.",
+        "A resource's settings cannot be read from the template.",
     ),
 }
 

@@ -33,6 +33,8 @@ a function with Lambda's longest timeout, even if the operator's clock is behind
 BRIEF_WAIT_MS = 30_000
 """How long a command waits for any other hold. The hold of a Lambda batch can last for hours."""
 POLL_INTERVAL_MS = 2_000
+BUSY_WAITS_S = (0.5, 1, 2, 4, 8, 16)
+"""Kept for programs that import it. The commands use ``wait_for_holds``."""
 
 
 def edit_keys(
