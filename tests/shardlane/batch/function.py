@@ -54,7 +54,7 @@ class Function:
         if self.process is None or self.process.closed:
             self.process = Sandbox(lambda: self.now_s, self.timeout_s)
             self.processor = self.process.processor(
-                on_failure=self.policy, draw=lambda: 0.3, **self.settings
+                on_failure=self.policy, **{"draw": lambda: 0.3} | self.settings
             )
 
         def run():

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import os
+from random import Random
 
 import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
@@ -376,3 +377,26 @@ def test_timeouts_do_not_restart_the_wait_for_a_large_lot(deploy, monkeypatch):
             ends.append(100)
     assert TIMEOUT in ends
     assert "k100" in set(function.parked())
+
+
+def test_a_dropped_part_is_not_written_after_a_later_one_when_its_aggregate_is_retried(deploy):
+    def seconds(n):
+        if is_first_delivery and n != 1:
+            raise Drop("obsolete") if n == 0 else ConnectionError()
+        return 0
+
+    function, event = deploy(seconds, drop), aggregate([("a", 0), ("a", 1), ("b", 2)])
+    is_first_delivery = True
+    assert function.deliver(event, 1) == [0]
+    is_first_delivery = False
+    assert function.deliver(event, 1) == [None]
+    assert function.committed == [1, 1, 2]
+
+
+def test_a_record_is_written_after_an_outage_although_the_only_other_key_still_hangs(deploy):
+    def seconds(n):
+        return HANG if n == 1 or function.now_s < 300 else 0
+
+    function = deploy(seconds, drop, draw=Random(0).random)
+    function.deliver(rows(2), 30)
+    assert function.committed == [0]

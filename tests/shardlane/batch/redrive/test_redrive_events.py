@@ -14,7 +14,7 @@ from aws_lambda_powertools.utilities import typing
 from aws_lambda_powertools.utilities.batch import process_partial_response
 from awslambdaric.lambda_context import LambdaContext
 
-from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, SettingsError
+from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure, SettingsError
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
 from tests.support.entries import STREAM_ARN, Context, entry, reported
@@ -209,3 +209,17 @@ def test_another_processors_policy_drops_nothing():
     outer = Deployment(archive.app.store, dropping)
     outer.redrive(outer.processor.entrypoint(archive.function))
     assert (len(archive.events), archive.app.parked()) == (2, {"a": 2})
+
+
+def test_a_bulk_call_with_an_invalid_partial_failure_is_not_repeated_in_the_same_redrive():
+    def reject(records):
+        raise ValueError("unknown schema")
+
+    def write(records):
+        written.extend(each.json() for each in records)
+        raise PartialFailure({len(records): ValueError("the index is out of range")})
+
+    app, written = Deployment(bulk_size=10), []
+    app.function(reject)(numbered(4), Context())
+    app.redrive(app.function(write))
+    assert (written, app.parked()) == ([0, 1, 2, 3], {"a": 4})

@@ -26,6 +26,7 @@ from shardlane.parking.stores import (
     key_hash,
 )
 from tests.shardlane.consumer.sim.parking_setup import lot_of, park
+from tests.shardlane.consumer.sim.scenario_steps import hang
 from tests.shardlane.consumer.sim.stage import SharedMemoryStore, SharedTable, Stage
 
 SHARD = "shardId-000000000000"
@@ -468,3 +469,31 @@ async def test_a_redrive_with_a_timeout_cancels_a_hanging_handler(stage, batches
     assert parked(store, "alice") == [b"1"]
     await running.redrive(["alice"])
     assert not store.keys("app")
+
+
+async def test_a_record_that_crashes_the_worker_is_not_parked_if_its_policy_is_stop(stage):
+    store, lot = lot_of(stage)
+    policy = {ValueError: park(lot), Exception: FailurePolicy.stop()}
+    stage.put("crashes")
+    for _ in range(5):
+        subscription = stage.start(hang, on_failure=policy)
+        await asyncio.sleep(15)
+        await stage.kill(subscription)
+    assert (stage.data, store.keys("app")) == (["crashes"] * 5, [])
+
+
+async def test_a_new_record_does_not_block_the_redrive_that_it_waits_for(stage):
+    async def write(records):
+        if not store.keys("app") and not written:
+            raise Park("unknown customer")
+        if not written:
+            stage.put("5", "alice")
+        await asyncio.sleep(2)
+        written.extend(int(each.data) for each in records)
+
+    (store, lot), written = lot_of(stage), []
+    for data in "01234":
+        stage.put(data, "alice")
+    stage.start_batches(write, size=2, on_failure=park(lot))
+    await asyncio.sleep(80)
+    assert (written, store.keys("app")) == (list(range(6)), [])

@@ -82,3 +82,11 @@ async def test_another_streams_records_are_redriven_only_on_request(stage, caplo
     store.reschedule(before[0], before[0].after_failure(wall_ms()))
     assert (await subscription.redrive(stream="clicks"))[ALICE].end is End.LIFTED
     assert stage.data == ["0", "1"]
+
+
+async def test_a_key_that_a_crashed_redrive_left_without_records_blocks_no_other_key(stage):
+    store, policy = lot_with_keys(stage, [parked_key(), parked_key("bob")])
+    store.remove(*store.parked(CONSUMER, ALICE))
+    stage.start(on_failure=policy)
+    await asyncio.sleep(65)
+    assert (stage.data, store.keys(CONSUMER)) == (["0"], [])

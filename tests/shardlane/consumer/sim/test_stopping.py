@@ -8,6 +8,7 @@ import pytest
 from shardlane import Backoff, FailurePolicy
 from shardlane.consumer import Bounds, Position, Subscription, by_key, workers
 from shardlane.consumer.leases import Unknown
+from shardlane.errors import HandlerTimeout
 from tests.shardlane.consumer.sim.parking_setup import policy_of
 from tests.shardlane.consumer.sim.scenario_steps import HIGH, put, timed_stop
 from tests.shardlane.consumer.sim.stage import _tuning, play
@@ -204,3 +205,21 @@ async def test_an_anyio_cancel_scope_releases_the_shards(stage):
     with anyio.move_on_after(5):
         await subscription.run(handled.append)
     assert (stage.rows[SHARD].checkpoint.value, stage.rows[SHARD].owner) == (numbers[-1], None)
+
+
+async def test_a_batch_does_not_continue_past_a_call_that_fails_after_another_timed_out(stage):
+    async def write(records):
+        (data,) = (each.text() for each in records)
+        await asyncio.sleep({"hangs": 999, "0": 7, "1": 7}.get(data, 0))
+        if data == "1":
+            raise ConnectionError
+        written.append(data)
+
+    stage.put("hangs", "bob")
+    for data in "012":
+        stage.put(data, "alice")
+    written = []
+    subscription = stage.start_batches(write, unique_keys=True, workers=2, handler_timeout_s=10)
+    with pytest.raises(HandlerTimeout):
+        await stage.ended(subscription)
+    assert written == ["0"]

@@ -5,6 +5,7 @@ classification.
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -32,7 +33,8 @@ from tests.shardlane.parking.lots import (
     parked,
     parked_key,
 )
-from tests.support.entries import SHARD, STREAM_ARN, entry, sequence
+from tests.support.entries import SHARD, STREAM_ARN, Context, entry, sequence
+from tests.support.parking_function import Deployment, event_from
 from tests.support.stepped_clock import SteppedClock
 
 LARGE = b"x" * (MAX_ITEM_PAYLOAD_BYTES + 1)
@@ -304,3 +306,18 @@ def test_a_record_that_a_batch_has_twice_is_parked_behind_its_key_once(
     )
     places = [each.sequence_number for each in dynamodb.parked(CONSUMER, ALICE)]
     assert places == [sequence(position) for position in range(3)]
+
+
+def test_a_large_record_behind_a_small_one_leaves_room_for_its_failures(dynamodb):
+    app, payloads = Deployment(dynamodb), [b"not JSON", b"small", b"x" * 399_990]
+    key = "鍵" * 256  # Each of the key's characters takes three bytes in the item.
+    app.function(lambda record: record.json())(
+        event_from([(key, data) for data in payloads]), Context()
+    )
+    trace = "x" * 4_000
+    assert dynamodb.note_failure(
+        replace(app.records()[key][-1], traceback=trace, first_traceback=trace)
+    )
+    written = []
+    app.redrive(app.function(lambda record: written.append(record.data)))
+    assert (written, app.parked()) == (payloads, {})
