@@ -17,7 +17,7 @@ from awslambdaric.lambda_context import LambdaContext
 from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot, PartialFailure, SettingsError
 from shardlane.parking.keys import key_hash
 from shardlane.parking.redrive import redrive_event
-from tests.support.entries import STREAM_ARN, Context, entry, reported
+from tests.support.entries import STREAM_ARN, Context, Countdown, entry, reported
 from tests.support.packed import packed
 from tests.support.parking_function import Deployment, event_from
 
@@ -223,3 +223,50 @@ def test_a_bulk_call_with_an_invalid_partial_failure_is_not_repeated_in_the_same
     app.function(reject)(numbered(4), Context())
     app.redrive(app.function(write))
     assert (written, app.parked()) == ([0, 1, 2, 3], {"a": 4})
+
+
+def test_bisecting_a_slow_function_stops_in_time_to_delete_the_records_that_it_wrote():
+    archive = Archive().park(numbered(4))
+    app, written = archive.app, []
+
+    @app.processor.entrypoint
+    def function(event, context):
+        rows = []
+        response = process_partial_response(event, rows.append, app.processor, context)
+        app.clock.sleep_s(1 if len(rows) > 2 else 20)
+        if len(rows) > 2:
+            raise ValueError("the request is too large")
+        written.extend(each.json() for each in rows)
+        return response
+
+    for _ in range(4):
+        app.clock.now_s += 7_200
+        context = Countdown(app.clock)
+        function(redrive_event(), context)
+        assert context.get_remaining_time_in_millis() > 0
+    assert (written, app.parked()) == ([0, 1, 2, 3], {})
+
+
+def test_a_decoded_part_is_not_confused_with_another_if_the_function_splits_differently():
+    def split(event):
+        (whole,) = event["Records"]
+        parts = [whole["kinesis"] | {"data": {"n": n}} for n in order]
+        return {"Records": [whole | {"kinesis": part} for part in parts]}
+
+    def write(record):
+        if (n := record["kinesis"]["data"]["n"]) == rejected:
+            raise ValueError("unknown schema")
+        written.append(n)
+
+    app, written, order, rejected = Deployment(), [], [1, 2], 2
+    function = app.function(write, split)
+    function(event_from([("a", [1, 2])]), Context())
+    order, rejected = [2, 1], None
+    app.redrive(function)
+    assert (written, app.parked()) == ([1, 2], {})
+
+
+def test_a_second_store_with_the_same_consumer_name_is_refused():
+    archive = Archive()
+    with pytest.raises(SettingsError, match="never redriven"):
+        Deployment().processor.entrypoint(archive.function)

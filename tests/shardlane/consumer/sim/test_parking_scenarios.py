@@ -484,16 +484,16 @@ async def test_a_record_that_crashes_the_worker_is_not_parked_if_its_policy_is_s
 
 async def test_a_new_record_does_not_block_the_redrive_that_it_waits_for(stage):
     async def write(records):
-        if not store.keys("app") and not written:
-            raise Park("unknown customer")
-        if not written:
-            stage.put("5", "alice")
-        await asyncio.sleep(2)
-        written.extend(int(each.data) for each in records)
+        if errors:
+            await asyncio.sleep(0.4)
+            raise errors.pop(0)
+        written.extend(each.text() for each in records)
 
-    (store, lot), written = lot_of(stage), []
-    for data in "01234":
-        stage.put(data, "alice")
-    stage.start_batches(write, size=2, on_failure=park(lot))
-    await asyncio.sleep(80)
-    assert (written, store.keys("app")) == (list(range(6)), [])
+    (store, lot), errors, written = lot_of(stage), [Park("unknown"), ConnectionError()], []
+    stage.put("parked")
+    subscription = stage.start_batches(write, on_failure=FailurePolicy.park(lot))
+    await asyncio.sleep(5)
+    stage.put("new")  # The worker reads it before the redrive's second attempt.
+    await asyncio.wait_for(subscription.redrive(["k"]), 10)
+    await asyncio.sleep(5)
+    assert (written, store.keys("app")) == (["parked", "new"], [])

@@ -223,3 +223,20 @@ async def test_a_batch_does_not_continue_past_a_call_that_fails_after_another_ti
     with pytest.raises(HandlerTimeout):
         await stage.ended(subscription)
     assert written == ["0"]
+
+
+async def test_a_stop_waits_for_a_retry_so_that_later_records_are_not_repeated(stage):
+    async def write(record):
+        if len(stage.seen) == 1:
+            await asyncio.sleep(1)
+            asyncio.get_running_loop().call_soon(subscription.stop)
+            raise ValueError("not yet")
+        written.append(record.text())
+
+    stage.put("retried", "alice")
+    stage.put("later", "bob")
+    written, subscription = [], stage.start(write, workers(2, by_key))
+    await stage.ended(subscription)
+    stage.start(write)
+    await asyncio.sleep(10)
+    assert written == ["later", "retried"]
