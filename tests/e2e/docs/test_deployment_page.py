@@ -70,13 +70,15 @@ def test_the_sample_event_and_the_load_fill_the_latency_graph(
     for folder in ("out/aws", "out/aws-round-2"):
         run = read_run(tmp_path / folder)
         assert (run.record.target, run.record.sent) == ("aws", 15)
-    counts = Counter()
+    by_label, by_function = Counter(), Counter()
     for row in metrics.rows:
         if row.name == "ArrivalToReceive":
-            counts[dict(row.dimensions)["label"]] += row.count
+            dimensions = dict(row.dimensions)
+            counts = by_function if "function" in dimensions else by_label
+            counts[dimensions["label"]] += row.count
         if row.name in ("ArrivalToReceive", "SendToArrival"):
             assert abs(row.maximum) < HANG_MS
-    assert counts == {"lambda-standard": 30, "lambda-efo": 30 + 3}
+    assert by_label == by_function == {"lambda-standard": 30, "lambda-efo": 30 + 3}
     first_graph = next(each for each in read_dashboard(assembly).widgets if each.lines)
     drawn = [line.label for line, points in drawn_lines(first_graph, metrics) if points]
     assert drawn == ["lambda-standard", "lambda-efo"]

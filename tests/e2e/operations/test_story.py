@@ -157,7 +157,7 @@ def test_endpoint_url_option_overrides_the_environment(
     (found,) = stage.shardlane_json("parked", *LOT, "--endpoint-url", endpoint)
     assert found["key_hash"] == key_hash("bob")
     suggestions = stage.shardlane("parked", *LOT, "--key", "bob", "--endpoint-url", endpoint)
-    assert suggestions.count(f"--endpoint-url {endpoint}") == 3
+    assert suggestions.count(f"--endpoint-url {endpoint}") == 4
 
 
 def test_parked_key_details_include_the_redrive_command(stage: Stage, poison: str) -> None:
