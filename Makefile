@@ -65,7 +65,7 @@ test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it 
 TESTS := tests/shardlane
 coverage: export WITHOUT_GIT_HISTORY := 1
 coverage: setup ## List the library's branches that its short tests miss, with a report in out/coverage
-	@$(BIN)/coverage run -m pytest -q -m "$(MARKERS)" $(TESTS)
+	@$(BIN)/coverage run --source layers/shardlane/python/shardlane -m pytest -q -m "$(MARKERS)" $(TESTS)
 	@$(BIN)/coverage report
 	@$(BIN)/coverage html
 
