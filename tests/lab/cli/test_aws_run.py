@@ -112,10 +112,6 @@ def registered(clients: LocalClients) -> set[str]:
     return {each["ConsumerName"] for each in found["Consumers"]}
 
 
-LEFT = {"shardlane-dev-lambda-efo", "shardlane-dev-boto3-efo"}
-"""The stream consumers that the app registers, which remain after a run."""
-
-
 def test_a_whole_run_and_a_stopped_one_leave_nothing_behind(assembly: Path) -> None:
     deployed = CloudAssembly(assembly)
     outputs = deployed.resolved(deployed.outputs) | {"LoadFunctionName": LOAD}
@@ -125,14 +121,16 @@ def test_a_whole_run_and_a_stopped_one_leave_nothing_behind(assembly: Path) -> N
 async def _both(template: Template, deployed: dict[str, str]) -> None:
     async with LocalStack(template) as services:
         clients = LocalClients(services, deployed)
+        before = await asyncio.to_thread(registered, clients)
+        assert before >= {"shardlane-dev-lambda-efo", "shardlane-dev-boto3-efo"}
         chosen = experiment(seconds=3)
         outputs = stack_outputs(clients, "dev")
         await asyncio.to_thread(check_fits, chosen, clients, outputs, in_region=True)
         assert_whole(await _played(chosen, clients))
-        assert await asyncio.to_thread(registered, clients) == LEFT
+        assert await asyncio.to_thread(registered, clients) == before
         assert_sent_in_region(await _played(one_function(seconds=3), clients, in_region=True))
         assert_stopped(await _stopped(subscribers(seconds=120), clients))
-        assert await asyncio.to_thread(registered, clients) == LEFT
+        assert await asyncio.to_thread(registered, clients) == before
 
 
 async def _played(chosen: Experiment, clients: LocalClients, *, in_region: bool = False) -> Run:
@@ -167,13 +165,14 @@ def assert_sent_in_region(run: Run) -> None:
 
 async def _stopped(chosen: Experiment, clients: LocalClients) -> Run:
     """Cancels a run as Ctrl-C does, once every consumer has a sample, and returns the result."""
+    before = await asyncio.to_thread(registered, clients)
     with Progress("aws") as progress:
         aws = a_run(chosen, clients, progress)
         running = asyncio.create_task(aws.run())
         while len({sample.label for sample in aws.result().samples}) < len(chosen.labels()):
             done, _ = await asyncio.wait((running,), timeout=0.2)
             assert not done, running.result()
-        assert await asyncio.to_thread(registered, clients) > LEFT
+        assert await asyncio.to_thread(registered, clients) > before
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
     return aws.result()
