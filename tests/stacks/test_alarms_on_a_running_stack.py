@@ -232,8 +232,8 @@ async def _until(look: Callable[[], bool | Awaitable[bool]], what: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def folder(synthesized: Synthesized) -> Path:
-    return synthesized(SETTINGS).folder
+def folder(synthesized: Synthesized, tmp_path_factory) -> Path:
+    return synthesized(SETTINGS).copy_for_the_lab(tmp_path_factory.mktemp("assembly"))
 
 
 @pytest.fixture(scope="module")
@@ -247,7 +247,7 @@ def dashboard(folder: Path) -> Dashboard:
         value
         for mapping in read_supported(folder).mappings
         if mapping.function not in FUNCTIONS
-        for value in (mapping.function, mapping.uuid)
+        for value in (mapping.function, mapping.uuid, mapping.consumer)
     }
 
     def is_shipped(line: Line) -> bool:

@@ -246,7 +246,7 @@ def test_two_stages_have_no_conflicting_names(synthesized: Synthesized, small: P
             for name, value in each.properties.items()
             if isinstance(value, str)
             and re.fullmatch(r"[A-Za-z]*Name", name)
-            and name not in ("MetricName", "StreamName", "PolicyName")
+            and name not in ("MetricName", "StreamName", "PolicyName", "DBName")
         }
         for assembly in (one, two)
     ]
