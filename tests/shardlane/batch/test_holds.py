@@ -270,6 +270,13 @@ def test_hold_lasts_until_the_last_unkeyed_record_of_a_bisected_batch():
     assert (function.written, function.held()) == ([1, 3, 4], [])
 
 
+def test_unkeyed_record_does_not_take_over_or_rely_on_the_hold_of_another_shard():
+    function = without_key({2, 4}).fail(row(1), row(2))
+    other = [row(n) | {"eventID": f"shardId-000000000001:{sequence(n)}"} for n in (3, 4)]
+    assert reported(function.invoke({"Records": other})) == 4
+    assert (function.written, function.held()) == ([3], ["a#?"])
+
+
 def test_many_unkeyed_records_take_one_hold_that_ends_with_the_batch():
     function = without_key(range(1, 200, 2))
     function.deliver(row(1))
@@ -355,6 +362,14 @@ def test_throttled_release_is_repeated_in_the_next_invocation(event):
     function.table.left.clear()
     function.invoke(event)
     assert function.held() == []
+
+
+def test_throttled_release_does_not_fail_an_invocation_that_skips_the_processor():
+    function = Function()
+    function.table.left["release"] = 10_000
+    function.deliver(row(1), row(-2))
+    function.handler = function.processor.entrypoint(lambda *_: {"batchItemFailures": []})
+    assert reported(function.invoke({"Records": [row(3, "b")]})) is None
 
 
 def test_repeated_release_does_not_end_the_hold_of_a_redrive():

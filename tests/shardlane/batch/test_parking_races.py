@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from shardlane.parking.stores import MemoryParkingStore
+from tests.shardlane.parking.lots import parked, parked_key
 from tests.support.entries import Context, entry, reported
 from tests.support.faulty_store import hooked
 from tests.support.parking_function import Deployment, event_from
@@ -83,3 +84,16 @@ def test_a_record_whose_key_is_lifted_after_the_response_is_left_to_the_next_del
     threads[0].join(60)
     assert reported(function(event, Context())) is None
     assert race.written == [0, 1]
+
+
+def test_a_record_that_is_parked_under_its_keys_earlier_name_does_not_stop_the_batch():
+    race = Race(key=lambda record: "x")
+    race.park_elsewhere()
+    race.other.store.park_first(
+        parked_key("a#x", consumer="orders", derived=True), parked(1, "a#x", consumer="orders")
+    )
+    assert (
+        reported(race.app.function(race.write)(event_from([("a", 2), ("b", 3)], 2), Context()))
+        is None
+    )
+    assert (race.written, race.app.parked()) == ([3], {"a": 2, "a#x": 1})

@@ -184,3 +184,10 @@ def test_every_interleaving_keeps_the_order_of_a_key(
         assert known is None or position < known
     first_failure = min(trace.failed, default=len(keys))
     assert set(range(first_failure)) <= set(trace.handled)
+
+
+def test_no_record_after_a_stop_is_offered_for_an_early_call() -> None:
+    schedule = Schedule("abc")
+    assert schedule.list_startable() == [0, 1, 2]
+    schedule.stop(2)
+    assert schedule.list_startable() == [0, 1]

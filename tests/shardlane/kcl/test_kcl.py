@@ -455,6 +455,27 @@ def test_a_lease_lost_while_the_first_record_fails_stops_the_batch(incident):
     assert (incident.seen, engine.checkpoints) == ([], [])
 
 
+@pytest.mark.parametrize(("start", "kept"), [(("7", 3), [("7", 3)]), (("TRIM_HORIZON", 0), [])])
+def test_a_failing_first_record_does_not_move_the_checkpoint_back(incident, start, kept):
+    policy = FailurePolicy.stop(attempts=1)
+    engine = incident.engine(failing(1, "a1", incident.seen), on_failure=policy)
+    engine.processor.initialize(
+        SimpleNamespace(shard_id=SHARD, sequence_number=start[0], sub_sequence_number=start[1])
+    )
+    engine.deliver([("alice", "a1")], first=8)
+    assert (incident.seen, engine.checkpoints) == (["a1"], [*kept, ("8", 0)])
+
+
+def test_a_record_without_its_optional_fields_is_parked_and_redriven(incident):
+    engine = incident.engine(failing(3, "a1", incident.seen))
+    record = SimpleNamespace(sequence_number="1", partition_key="alice", binary_data=b"a1")
+    record.sub_sequence_number = record.timestamp_millis = None
+    engine.processor.process_records(SimpleNamespace(records=[record], checkpointer=engine))
+    assert (incident.parked, engine.checkpoints) == ({"alice"}, [("1", 0)])
+    engine.processor.redrive()
+    assert (incident.seen, incident.parked) == (["a1"], set())
+
+
 def test_stop_ends_the_retries_and_leaves_the_record_to_the_next_owner(monkeypatch):
     monkeypatch.setattr(kcl, "_stopping", threading.Event())
     seen, policy = [], FailurePolicy.stop(attempts=1)

@@ -65,3 +65,10 @@ def test_a_late_response_keeps_the_noted_timeout_of_a_later_record(deploy):
     function.seconds = lambda n: durations.get(n) or hangs(2)(n)
     assert function.deliver(rows(4)).count(TIMEOUT) == 1
     assert (function.committed, list(function.parked())) == ([0, 1, 3], ["k2"])
+
+
+def test_a_pair_is_split_after_a_late_timeout_although_calls_are_now_interrupted(deploy):
+    function = with_slow_write(deploy(lambda n: (1, 27.5)[n]), 2)
+    assert function.deliver(rows(2), 1) == [TIMEOUT]
+    function.settings["interrupt_on_timeout"] = True
+    assert (function.deliver(rows(2))[-1], function.committed) == (None, [0, 1])

@@ -400,3 +400,11 @@ def test_a_record_is_written_after_an_outage_although_the_only_other_key_still_h
     function = deploy(seconds, drop, draw=Random(0).random)
     function.deliver(rows(2), 30)
     assert function.committed == [0]
+
+
+def test_a_noted_drop_does_not_apply_to_another_payload_at_its_position(deploy):
+    function = deploy(hangs(1), lambda lot: FailurePolicy.drop(attempts=1))
+    assert function.deliver(aggregate(rows(3, bad=[0])), 1) == [TIMEOUT]
+    function.seconds = hangs()
+    assert function.deliver(aggregate(rows(3)))[-1] is None
+    assert set(function.committed) == {0, 1, 2}

@@ -661,3 +661,9 @@ def test_the_displaced_records_of_a_draining_shard_do_not_wait_for_the_turns_of_
     channel.halt(draining)
     channel.settle(*running)
     assert channel.worked_off().index(6) < 60
+
+
+def test_the_hash_range_filter_keeps_every_part_if_the_lease_has_no_range():
+    channel = Timed(filters=True)
+    channel.offer(reading(), [raw(1, data=packed([("a", b"1"), ("b", b"2")]))])
+    assert channel.worked_off() == [1, 1]

@@ -286,6 +286,7 @@ def test_create_does_not_overwrite_the_lease_of_an_older_stream_with_another_nam
 
 def test_two_streams_share_a_multi_stream_table_without_seeing_each_other(library: Table) -> None:
     other = {**MULTI_STREAM, "leaseKey": {"S": f"000000000000:invoices:1780000000:{SHARD}"}}
+    other["slStreamName"] = {"S": "invoices"}
     library.fill(MULTI_STREAM, {**other, "streamName": {"S": "000000000000:invoices:1780000000"}})
 
     async def look() -> Lease:

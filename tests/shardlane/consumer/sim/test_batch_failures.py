@@ -202,3 +202,21 @@ def test_an_async_key_function_is_rejected():
         Subscription("orders", key=key)
     with pytest.raises(SettingsError, match="key must be a synchronous function"):
         workers(2, key)
+
+
+async def test_a_stop_retries_a_rejected_record_so_that_no_later_one_is_repeated(stage):
+    async def write(records):
+        if not written:
+            subscription.stop()
+            await asyncio.sleep(2)
+            written.append(records[1].text())
+            raise PartialFailure({0: ValueError("not yet")})
+        written.extend(each.text() for each in records)
+
+    written = []
+    stage.put("first", "alice")
+    stage.put("second", "bob")
+    await stage.ended(subscription := stage.start_batches(write))
+    stage.start_batches(write)
+    await asyncio.sleep(5)
+    assert written == ["second", "first"]

@@ -147,6 +147,16 @@ async def test_closed_shard_keeps_its_backlog(stage, source, count, is_empty, mo
     assert stage.rows[FIRST].children == {SECOND, THIRD}
 
 
+async def test_false_end_with_records_does_not_confirm_an_earlier_one(stage):
+    faulty(stage, count=3, is_empty=False, most_records=1)
+    for data in numbers(5):
+        stage.put(data)
+    stage.split()
+    stage.start()
+    await asyncio.sleep(60)
+    assert stage.data == numbers(5)
+
+
 async def test_shard_that_is_briefly_not_found_needs_another_confirmation(stage):
     """The first and the fourth read are false ends, and the second returns records."""
 

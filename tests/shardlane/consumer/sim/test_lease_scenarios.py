@@ -370,3 +370,14 @@ async def test_a_lease_table_that_is_too_slow_logs_a_warning_and_increases_the_l
     assert data == []
     assert lag_ms > 60_000
     assert "lease table requests have failed" in caplog.text
+
+
+async def test_a_shard_that_missed_its_deadline_restarts_although_the_renewal_succeeded(stage):
+    subscription = stage.start()
+    await asyncio.sleep(5)
+    (shard,) = subscription._run._coordinator.shards.values()
+    # A handler thread does this if it passes the deadline just before a renewal is applied.
+    shard.channel.close(shard.reading, lost=True)
+    stage.put("next")
+    await asyncio.sleep(30)
+    assert stage.data == ["next"]

@@ -116,3 +116,12 @@ async def test_a_key_function_of_workers_still_parks_the_partition_key(stage):
     table.start(lanes_by=lambda record: str(row_id(record)))
     await asyncio.sleep(5)
     assert table.parked == {"orders": 1}
+
+
+async def test_a_key_that_shares_a_lane_with_a_parked_key_is_not_parked_behind_it(stage):
+    table = Table(stage)
+    for key, id_, version in [("a", 1, 0), ("a", 1, 1), ("orders", 2, 0)]:
+        stage.put(json.dumps({"id": id_, "version": version}), key)
+    table.start(lanes_by=lambda record: "one lane")
+    await asyncio.sleep(5)
+    assert (table.parked, table.rows) == ({"a": 2}, [(2, 0)])

@@ -65,12 +65,12 @@ async def test_a_record_is_not_parked_ahead_of_one_that_waits_for_the_table(stag
     worker = Worker(stage, source)
     await worker.send("a0 b0")
     worker.throttled = {"b1"}
-    await worker.send("b1")
-    await worker.send("a1 b2")
+    await worker.send("b1 b2")
+    await worker.send("a1 b3")
     await worker.redrive()
     worker.throttled.clear()
-    await worker.send("b3")
-    assert worker.written == {"a": [0, 1], "b": [0, 1, 2, 3]}
+    await worker.send("b4")
+    assert worker.written == {"a": [0, 1], "b": [0, 1, 2, 3, 4]}
 
 
 async def test_a_record_is_handled_if_its_key_was_lifted_before_the_early_write(stage, source):

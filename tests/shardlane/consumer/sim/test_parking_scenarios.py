@@ -497,3 +497,22 @@ async def test_a_new_record_does_not_block_the_redrive_that_it_waits_for(stage):
     await asyncio.wait_for(subscription.redrive(["k"]), 10)
     await asyncio.sleep(5)
     assert (written, store.keys("app")) == (["parked", "new"], [])
+
+
+async def test_a_record_that_was_parked_and_redriven_while_it_was_queued_is_not_repeated(stage):
+    async def handle(record):
+        if record.text() == "a0":
+            raise ValueError("bad record")
+        await asyncio.sleep(100 * (record.text() == "slow"))
+
+    _, lot = lot_of(stage)
+    stage.put("a0", "a")
+    stage.start(handle, on_failure=park(lot, attempts=1))
+    await asyncio.sleep(5)
+    other = stage.start(on_failure=park(lot))
+    for data in ("a1", "slow", "a2"):
+        stage.put(data, data[0])
+    await asyncio.sleep(5)
+    await other.redrive(["a"])
+    await asyncio.sleep(120)
+    assert stage.data == ["a0", "slow", "a0", "a1", "a2"]

@@ -49,3 +49,31 @@ async def test_reading_continues_at_the_checkpoint_if_the_lease_expires_during_a
     stage.put("new")
     await stage.until(3)
     assert stage.data == ["0", "1", "new"]
+
+
+async def test_a_seek_during_a_renewal_gets_a_write_of_its_own(stage):
+    put(stage, 2)
+    subscription = await start_with_slow_writes(stage, 1)
+    write, is_renewing = stage.table.write, asyncio.Event()
+    stage.table.write = lambda *arguments: is_renewing.set() or write(*arguments)
+    await is_renewing.wait()
+    assert await subscription.seek(Position.horizon()) == (SHARD,)
+    await asyncio.sleep(5)
+    assert stage.data == ["0", "1", "0", "1"]
+
+
+async def test_a_call_that_fails_after_a_seek_is_not_retried_before_the_replay(stage):
+    async def write(record):
+        if len(stage.seen) == 2:
+            await asyncio.sleep(2)
+            raise ConnectionError
+        written.append(record.text())
+
+    written = []
+    stage.put("0")
+    stage.put("1")
+    subscription = stage.start(write)
+    await stage.until(2)
+    await subscription.seek(Position.horizon())
+    await asyncio.sleep(30)
+    assert written == ["0", "0", "1"]

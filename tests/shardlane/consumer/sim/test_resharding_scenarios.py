@@ -422,3 +422,18 @@ async def test_a_seek_that_its_caller_cancels_does_not_end_the_run(stage, monkey
     await asyncio.sleep(5)
     assert (await stage.stop(subscription)).is_clean
     assert stage.data == ["1", "1"]
+
+
+async def test_a_parent_without_a_lease_is_not_read_again_once_its_children_have_ended(stage):
+    stage.put("parent")
+    stage.split()
+    await asyncio.sleep(5)
+    stage.merge("shardId-000000000001", "shardId-000000000002")
+    first = stage.start()
+    await asyncio.sleep(20)
+    await stage.stop(first)
+    del stage.table.rows["shardId-000000000000"]  # The KCL deletes a finished lease.
+    stage.put("grandchild")
+    stage.start()
+    await asyncio.sleep(20)
+    assert stage.data == ["parent", "grandchild"]

@@ -72,3 +72,20 @@ def test_redrive_handles_only_the_records_before_one_whose_parts_are_missing(dyn
     dynamodb.delete_payload(dynamodb.parked(CONSUMER, ALICE)[1])
     assert billing.redrive([ALICE])[ALICE]["at"] == sequence(1)
     assert (billing.handled, dynamodb.depth(CONSUMER, ALICE)) == ([("alice", 0)], 2)
+
+
+def test_parts_survive_for_a_request_that_arrives_after_its_retry_was_rejected(dynamodb):
+    def delay_first_request(*request):
+        if delayed:
+            return dynamodb.park_behind(*request)
+        delayed.extend(request)
+        raise StoreUnavailable("timed out")
+
+    delayed, store = [], hooked(dynamodb, lambda name: None)
+    store.park_behind = delay_first_request
+    assert opened(store).park_behind([record(1, data=LARGE)]).lifted
+    opened(dynamodb).park_first(record(2), "bad", 1)
+    dynamodb.park_behind(*delayed)
+    billing = Billing(dynamodb)
+    billing.redrive([ALICE])
+    assert billing.handled == [("alice", 1), ("alice", 2)]
