@@ -1,9 +1,9 @@
 """A bulk call contains only records that may run now, and each record keeps its own result."""
 
-from shardlane import FailurePolicy, PartialFailure
-from tests.support.entries import Context, Countdown, event_of, reported
-from tests.support.packed import packed
-from tests.support.parking_function import Deployment, event_from
+from shardlane import PartialFailure
+from tests.shardlane.batch.function import aggregate, rows
+from tests.support.entries import Context, event_of, reported
+from tests.support.parking_function import Deployment
 
 
 def test_a_valid_record_is_written_before_a_corrupt_one_of_its_key_is_parked():
@@ -20,16 +20,10 @@ def test_a_call_is_acknowledged_if_the_handler_returns_a_list_of_another_length(
     assert reported(function(event_of("ab"), Context())) is None
 
 
-def test_an_aggregate_that_finishes_late_takes_no_record_of_the_next_delivery():
-    def write(records):
-        app.clock.sleep_s(4.2 * len(records))
-        written.extend(each.json() for each in records)
-
-    app, written = Deployment(policy=lambda lot: FailurePolicy.stop(), bulk_size=3), []
-    aggregate = packed([("a", b"%d" % number) for number in range(7)])
-    event = event_from([("a", aggregate), ("b", 7)])
-    assert reported(app.function(write)(event, Countdown(app.clock))) == 1
-    assert written == list(range(7))
+def test_an_aggregate_that_finishes_late_takes_no_record_of_the_next_delivery(deploy):
+    function = deploy(lambda n: 20 if n == 0 else 1, bulk_size=3)
+    assert function.deliver([*aggregate(rows(4)), ("b", 4)]) == [1, None]
+    assert function.committed == [0, 1, 2, 3, 4]
 
 
 def test_a_redriven_record_is_deleted_if_its_retry_succeeds_beside_a_failure():
