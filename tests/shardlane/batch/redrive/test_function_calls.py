@@ -14,6 +14,12 @@ def reject(record):
     raise LookupError("unknown customer")
 
 
+def split_in_two(event):
+    parts = [entry(0, "a", data)["kinesis"]["data"] for data in (b"1", b"2")]
+    (whole,) = event["Records"]
+    return {"Records": [whole | {"kinesis": whole["kinesis"] | {"data": x}} for x in parts]}
+
+
 def test_a_record_stays_parked_if_the_second_handler_has_no_time_for_it():
     app, billed, audited = Deployment(), [], []
     app.function(reject)(event_from([("a", 1), ("a", 2)]), Context())
@@ -55,16 +61,10 @@ def test_records_that_are_sent_one_at_a_time_are_deleted_before_the_function_tim
 
 def test_the_parts_of_a_record_without_an_event_id_are_redriven():
     app, written = Deployment(), []
-
-    def split(event):
-        (whole,) = event["Records"]
-        parts = [entry(0, "a", data)["kinesis"] for data in (b"1", b"2")]
-        return {"Records": [whole | {"kinesis": part} for part in parts]}
-
     event = event_from([("a", [1, 2])])
     del event["Records"][0]["eventID"]
-    app.function(reject, split)(event, Context())
-    app.redrive(app.function(lambda record: written.append(record.json()), split))
+    app.function(reject, split_in_two)(event, Context())
+    app.redrive(app.function(lambda record: written.append(record.json()), split_in_two))
     assert (written, app.parked()) == ([1, 2], {})
 
 
@@ -94,12 +94,6 @@ def test_a_skip_deletes_one_record_although_the_backlog_takes_several_calls():
     function = app.function(lambda record: written.append(record.json()))
     function(redrive_event([key_hash("a")], skip_first="a test order"), Context())
     assert (written, app.parked()) == (list(range(1, 120)), {})
-
-
-def split_in_two(event):
-    parts = [entry(0, "a", data)["kinesis"]["data"] for data in (b"1", b"2")]
-    (whole,) = event["Records"]
-    return {"Records": [whole | {"kinesis": whole["kinesis"] | {"data": x}} for x in parts]}
 
 
 def test_every_part_is_written_if_a_fix_splits_a_parked_part_of_an_aggregate():
