@@ -79,7 +79,9 @@ def names(assembly, kind, name):
 def test_a_users_app_keeps_every_table_bucket_queue_and_mapping(released, release):
     before, after = released(release, "user"), released(release, "upgraded-user")
     # The constructs synthesize the same template as in 0.12 and later.
-    assert (before.templates == after.templates) is (release in ("b77bba7", "f600d43", "033b788"))
+    assert (before.templates == after.templates) is (
+        release in RELEASES[RELEASES.index("b77bba7") :]
+    )
     assert len(before.of_type("AWS::S3::Bucket")) == (2 if release == "1cff22f" else 1)
     assert lost(before, after) == conflicts(before, after) == []
     renamed = {"AWS::CloudWatch::Alarm"} if release == "1cff22f" else set()
