@@ -63,6 +63,22 @@ async def test_park_blocks_one_key_and_redrives_it_in_order(consumer, bulk_size)
     assert (sink.committed, consumer.parked) == ([1, 2, 4], {})
 
 
+@single_and_bulk
+async def test_redrive_repeats_nothing_if_one_of_its_records_is_deleted(consumer, bulk_size):
+    consumer.put_each("aaaa")
+    settings = {"on_failure": on_failure(consumer), "bulk_size": bulk_size}
+    await consumer.run(Sink({0: ValueError}), **settings)
+    (key,) = consumer.store.keys("app")
+    second, sink = consumer.store.parked("app", key.key_hash)[1], Sink()
+
+    def handle(given):
+        sink(given)
+        consumer.store.remove(second)
+
+    await consumer.run(handle, 70, **settings)
+    assert (sink.committed, consumer.parked) == ([0, 1, 2, 3], {})
+
+
 async def test_parking_behind_a_key_is_logged_without_a_flood(consumer, caplog):
     consumer.put("a")
     await consumer.run(Sink({0: ValueError}), on_failure=on_failure(consumer))

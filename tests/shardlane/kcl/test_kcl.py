@@ -5,6 +5,7 @@ The engine delivers each batch once, and records before a checkpoint cannot be r
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import json
 import logging
@@ -19,7 +20,7 @@ from types import SimpleNamespace
 import pytest
 from pydantic import RootModel
 
-from shardlane import Backoff, FailurePolicy, ParkingLot, Record
+from shardlane import Backoff, Drop, FailurePolicy, ParkingLot, Record
 from shardlane.errors import ParkingError
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore, key_hash
@@ -508,3 +509,58 @@ def test_parking_adds_little_memory_to_a_healthy_batch() -> None:
 
     lot = ParkingLot(consumer="orders", store=MemoryParkingStore())
     assert peak_of(FailurePolicy.park(lot)) / peak_of(FailurePolicy.stop()) < 1.1
+
+
+def start_with_immediate_solo_calls(handler, **settings):
+    """Return an engine that has found an oversized call, so that its solo calls do not wait."""
+    clock, lot = SteppedClock(), ParkingLot(consumer="billing", store=MemoryParkingStore())
+
+    async def handle(records):
+        rows = [record.text() for record in records]
+        if rows in (["outage"], ["large", "large"]):
+            clock.now_s += 5
+            raise ConnectionError
+        if rows != ["large"]:
+            await handler(rows)
+
+    settings |= {"on_failure": FailurePolicy.park(lot, 1), "clock": clock, "draw": lambda: 0.0}
+    engine = Engine(kcl.KeyedRecordProcessor(STREAM, handle, bulk_size=2, **settings))
+    for number in range(1, 6):  # The first solo call needs five failed batches.
+        engine.deliver([(f"k{number}", "outage")], first=number)
+    engine.deliver([("carol", "large")] * 2, first=6)
+    return engine
+
+
+def test_a_record_that_is_dropped_in_a_solo_call_is_not_retried():
+    written, errors = [], [ConnectionError(), Drop("a test order")]
+
+    async def write(rows):
+        if errors:
+            raise errors.pop(0)
+        written.extend(rows)
+
+    engine = start_with_immediate_solo_calls(write)
+    engine.deliver([("alice", "a1"), ("alice", "a2"), ("alice", "a3")], first=11)
+    assert (written, engine.checkpoints[-1]) == (["a2", "a3"], ("13", 0))
+
+
+def test_no_record_is_repeated_if_a_call_fails_after_another_has_stopped_the_batch():
+    written, second_call_started, solo_call_failed = [], asyncio.Event(), asyncio.Event()
+
+    async def write(rows):
+        if solo_call_failed.is_set() or rows == ["a1", "a2"]:
+            written.extend(rows)
+            return
+        if rows == ["a3", "a4"]:
+            await second_call_started.wait()
+        elif rows == ["a3"]:
+            solo_call_failed.set()
+        else:
+            second_call_started.set()
+            await solo_call_failed.wait()
+        raise ConnectionError
+
+    engine = start_with_immediate_solo_calls(write, workers=2)
+    rows = ["a1", "a2", "a3", "a4", "b1", "b2"]
+    engine.deliver([(row[0], row) for row in rows], first=11)
+    assert (written, engine.checkpoints[-1]) == (rows, ("16", 0))

@@ -1,8 +1,9 @@
-"""Invocations that time out after their batch, in the function's own write. Time is virtual."""
+"""Batches that leave little time for parking or for the function's own write. Time is virtual."""
 
 import pytest
 
 from shardlane import FailurePolicy
+from shardlane.errors import StoreUnavailable
 from tests.shardlane.batch.chunks import in_chunks
 from tests.shardlane.batch.function import aggregate, drop, hangs, rows
 from tests.support.delivery import TIMEOUT
@@ -72,3 +73,30 @@ def test_a_pair_is_split_after_a_late_timeout_although_calls_are_now_interrupted
     assert function.deliver(rows(2), 1) == [TIMEOUT]
     function.settings["interrupt_on_timeout"] = True
     assert (function.deliver(rows(2))[-1], function.committed) == (None, [0, 1])
+
+
+def throttle_parking(function, until_s):
+    def throttle(request):
+        if request == "park_first" and function.process.monotonic_s() < until_s:
+            raise StoreUnavailable("throttled")
+
+    function.before_request = throttle
+    return function
+
+
+@pytest.mark.parametrize(
+    ("count", "call_s"),
+    [(2, 24.5), (25, 2.5)],
+    ids=["slow call ends before the margin", "quick call ends in the margin"],
+)
+def test_parking_after_a_late_attempt_may_use_the_margin(deploy, count, call_s):
+    function = deploy(lambda n: call_s if n < 0 else 1, lambda lot: FailurePolicy.park(lot, 1))
+    throttle_parking(function, until_s=28)  # The margin begins after 27 s.
+    assert function.deliver(rows(count + 1, bad=[count])) == [None]
+    assert (function.committed, list(function.parked())) == (list(range(count)), [f"k{count}"])
+
+
+def test_parking_after_an_early_attempt_leaves_the_margin_to_the_write(deploy):
+    function = throttle_parking(with_slow_write(deploy(lambda n: 1), 2), until_s=30)
+    assert function.deliver(rows(3, bad=[2])) == [2, None]
+    assert (function.committed, list(function.parked())) == ([0, 1], ["k2"])

@@ -132,3 +132,22 @@ def test_a_second_handler_that_takes_only_a_later_record_still_gets_it():
 
     app.redrive(function)
     assert (billed, audited, app.parked()) == ([1, 2], [2], {})
+
+
+def test_one_redrive_writes_both_halves_of_a_call_that_is_too_large_for_the_sink():
+    app, written = Deployment(), []
+    app.function(reject)(event_from([("a", number) for number in range(8)]), Context())
+
+    @app.processor.entrypoint
+    def function(event, context):
+        rows = []
+        response = process_partial_response(event, rows.append, app.processor, context)
+        if len(rows) > 2:
+            # Halving takes three failed calls, and the redrive has no time for a fourth.
+            app.clock.sleep_s(4)
+            raise ValueError("too many rows")
+        written.extend(row.json() for row in rows)
+        return response
+
+    app.redrive(function)
+    assert (written, app.parked()) == (list(range(8)), {})

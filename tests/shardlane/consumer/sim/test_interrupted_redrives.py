@@ -40,6 +40,12 @@ def unavailable(*_):
     raise StoreUnavailable("unavailable")
 
 
+async def slow_call(self, function, *args, **kwargs):
+    """Replace ``LotClient.call``, so that other tasks and processes run during a request."""
+    await asyncio.sleep(0.01)
+    return function(*args, **kwargs)
+
+
 async def test_a_pause_covers_every_key_and_then_only_those_that_hung(stage, caplog):
     async def handle(record):
         if record.order_key != "new":
@@ -63,10 +69,6 @@ async def test_a_pause_covers_every_key_and_then_only_those_that_hung(stage, cap
 
 @pytest.mark.parametrize("flowing", [False, True])
 def test_no_second_redrive_starts_while_shards_move_during_a_hung_one(flowing, monkeypatch):
-    async def slow_call(self, function, *args, **kwargs):
-        await asyncio.sleep(0.01)  # The processes' requests then alternate.
-        return function(*args, **kwargs)
-
     async def scene(stage):
         _, policy = lot_with_keys(stage, map(parked_key, "abcdef"), flowing=flowing)
         for _ in range(2):
@@ -143,6 +145,30 @@ async def test_an_ending_run_keeps_only_the_key_whose_call_still_runs(stage, end
     start(stage, policy, None)
     await asyncio.sleep(65)
     assert stage.data == ["2", "3", "4"]
+
+
+@pytest.mark.parametrize("end", ["cancel", "stop"])
+@pytest.mark.parametrize(
+    "source", [Source.polling(10), Source.fan_out("app")], ids=["polling", "fan-out"]
+)
+async def test_a_run_deletes_its_redriven_records_before_it_ends(stage, source, end, monkeypatch):
+    written, has_exited = [], False
+
+    async def write(record):
+        if record.text() == "2" and not has_exited:
+            await hang(record)
+        written.append(record.text())
+
+    monkeypatch.setattr(LotClient, "call", slow_call)
+    store, policy = lot_with_keys(stage, [parked_key()], 4)
+    subscription = stage.start(write, source=source, on_failure=policy)
+    await asyncio.sleep(65)
+    await getattr(stage, end)(subscription)
+    has_exited = True
+    assert (written, remaining(store)) == (["0", "1"], {"alice": (2, False)})
+    start(stage, policy, write)
+    await asyncio.sleep(65)
+    assert (written, remaining(store)) == (["0", "1", "2", "3"], {})
 
 
 async def test_a_cancelled_batch_call_does_not_count_as_an_attempt(stage):

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from shardlane import FailurePolicy, ParkingLot
-from shardlane.consumer import by_key, workers
+from shardlane.consumer import Source, by_key, workers
 from shardlane.parking.stores import MemoryParkingStore
 
 
@@ -125,3 +125,27 @@ async def test_a_key_that_shares_a_lane_with_a_parked_key_is_not_parked_behind_i
     table.start(lanes_by=lambda record: "one lane")
     await asyncio.sleep(5)
     assert (table.parked, table.rows) == ({"a": 2}, [(2, 0)])
+
+
+@pytest.mark.parametrize(
+    "source", [Source.polling(), Source.fan_out("app")], ids=["polling", "fan-out"]
+)
+async def test_a_record_is_not_parked_ahead_of_a_running_record_of_its_lane(stage, source):
+    table, may_finish = Table(stage), asyncio.Event()
+
+    async def handle(record):
+        if record.json() == {"id": 2, "version": 0}:
+            await may_finish.wait()
+        await table.handle([record])
+
+    table.put((2, 0), (1, 0), (1, 1), (2, 1))
+    plan = workers(4, lambda record: str(row_id(record)))
+    stage.start(handle, plan, source=source, on_failure=table.policy)
+    await stage.until(2)
+    other = table.start(source=source)
+    await asyncio.sleep(5)
+    table.broken.clear()
+    await other.redrive(["orders"])
+    may_finish.set()
+    await asyncio.sleep(5)
+    assert (table.rows, table.parked) == ([(1, 0), (1, 1), (2, 0), (2, 1)], {})
