@@ -27,6 +27,11 @@ OF_A_NEW_STREAM = (
     "max_record_kib",
     "warm_throughput_mibps",
 )
+REPLACED_STREAM_NOTE = (
+    "If this stage is already deployed without this stream_arn, deploying it replaces its stream "
+    "and its mappings. A stream that the stage created is deleted with its records, unless it was "
+    "deployed with removal set to retain."
+)
 _LATENCY_ONLY_VALUES = {
     "payloads": "any",
     "load": False,
@@ -214,7 +219,7 @@ class StageSettings(Validated):
             if self.stream_arn is not None and name in explicit_fields:
                 raise ValueError(
                     f"{name} must be omitted when stream_arn attaches an existing stream, got "
-                    f"{getattr(self, name)!r}. Remove it, or pass -c {name}=null."
+                    f"{getattr(self, name)!r}. {self._attachment_advice(name)}"
                 )
         if self.stream_mode == "on-demand" and "shard_count" in explicit_fields:
             raise ValueError(
@@ -226,6 +231,21 @@ class StageSettings(Validated):
                 f"got {self.warm_throughput_mibps}"
             )
         return self
+
+    def _attachment_advice(self, name: str) -> str:
+        """Returns the ways to resolve a conflict between ``stream_arn`` and the setting ``name``.
+
+        The harmless way comes first, because the usual cause is a forgotten ``-c stage=measure``.
+        """
+        if self.layout == "latency-only":
+            return f"Remove it, or pass -c {name}=null. This layout creates and deletes no stream."
+        return (
+            "To measure the existing stream in a separate stack, pass -c stage=measure. "
+            f"{REPLACED_STREAM_NOTE} By default, its functions then read the attached stream's "
+            "backlog and park every record that is not test load. To attach the stream anyway, "
+            "read docs/reference/settings.md#attach-an-existing-stream, and then remove "
+            f"{name} or pass -c {name}=null."
+        )
 
     @model_validator(mode="after")
     def _check_names(self) -> Self:

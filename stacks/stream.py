@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import cast
 
-from aws_cdk import CfnOutput, Duration, RemovalPolicy, Stack
+from aws_cdk import Annotations, CfnOutput, Duration, RemovalPolicy, Stack
 from aws_cdk import aws_kinesis as kinesis
 from aws_cdk import aws_kms as kms
 from constructs import Construct
 
-from stacks.settings import StageSettings
+from stacks.settings import REPLACED_STREAM_NOTE, StageSettings
 
 
 class OrderStream(Construct):
@@ -30,6 +30,10 @@ class OrderStream(Construct):
             self.stream = kinesis.Stream.from_stream_attributes(
                 self, "Stream", stream_arn=settings.stream_arn, encryption_key=key
             )
+            if settings.layout != "latency-only":
+                Annotations.of(self).add_info(
+                    f"{REPLACED_STREAM_NOTE} To only measure a stream, pass -c stage=measure."
+                )
         self.for_lambda = self._add_stream_consumer("lambda", settings.lambda_efo_consumer_name)
         if with_spare_consumer:
             self.for_boto3 = self._add_stream_consumer("boto3", settings.boto3_efo_consumer_name)
