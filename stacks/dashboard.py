@@ -24,13 +24,21 @@ from stacks.constructs.dashboard import (
     throttle_graphs,
     throughput_graphs,
 )
-from stacks.constructs.metrics import PERIOD, Watched, metric, worker_metric
+from stacks.constructs.metrics import PERIOD, Watched, metric, stream_metric, worker_metric
 from stacks.settings import StageSettings
 from stacks.stage import StageConfig
 
 LATENCY_WIDTH = WIDTH // 4
-"""The four latency graphs share the first row."""
+"""The four latency graphs share one row."""
 SUM, MAX, MIN = "Sum", "Maximum", "Minimum"
+SUMMARY_LABELS = {
+    "p50": "p50",
+    "p90": "p90",
+    "p99": "p99",
+    MAX: "maximum",
+    "SampleCount": "records",
+}
+"""The label of each statistic in a function's latency summary."""
 WORKER_GRAPHS: Mapping[str, Sequence[tuple[str, str, str]]] = {
     "Records per minute": (
         ("RecordsRead", SUM, "read"),
@@ -88,8 +96,8 @@ class StageDashboard(SectionedDashboard):
         """Adds the dashboard, and stack outputs with its name and URL.
 
         ``consumers`` maps the functions' labels to their metrics. Only the two latency consumers
-        have receive times and costs. ``fan_out`` names all stream consumers. The stack's alarms
-        must already exist.
+        have receive times and compute usage. ``fan_out`` names all stream consumers. The stack's
+        alarms must already exist.
         """
         settings = stage.settings
         # Include the Region in the default name, because all Regions share dashboard names.
@@ -100,6 +108,9 @@ class StageDashboard(SectionedDashboard):
         settings_by_label = {"lambda-standard": settings.standard, "lambda-efo": settings.efo}
         measuring = {label: consumers[label] for label in consumers if label in settings_by_label}
         processes_records = settings.layout != "latency-only"
+        self.dashboard.add_widgets(_summary_heading(stream))
+        for label, consumer in measuring.items():
+            self.dashboard.add_widgets(_latency_summary(settings, label, consumer))
         self._add_section("Latency", *_latency_graphs(settings, measuring, watched))
         if processes_records:
             self._add_section("Parking lot", *parking_graphs(watched))
@@ -115,18 +126,46 @@ class StageDashboard(SectionedDashboard):
                 *(widget for consumer in watched for widget in failure_graphs(consumer)),
                 *queue_graphs(on_failure),
             )
-        self._add_section("Throttles", *throttle_graphs(stream, watched, fan_out))
+        stream_throttles, *other_throttles = throttle_graphs(stream, watched, fan_out)
+        self._add_section(
+            "Throttles", stream_throttles, _poller_lag_graph(stream), *other_throttles
+        )
         self._add_alarm_panel(
             [construct for construct in stack.node.find_all() if isinstance(construct, AlarmGroup)]
         )
         self._add_section("Throughput", *throughput_graphs(stream, watched, fan_out))
         memory_mb = [settings_by_label[label].memory_mb for label in measuring]
-        self._add_section("Cost", _cost_graph(list(measuring.values()), memory_mb))
+        self._add_section("Lambda compute usage", _usage_graph(list(measuring.values()), memory_mb))
         if settings.worker.image:
             self._add_section("Workers", *_worker_graphs(stream, stage.worker_name))
         CfnOutput(stack, "DashboardName", value=name)
         path = f"cloudwatch/home?region={stack.region}#dashboards:name={name}"
         add_console_url(stack, "DashboardUrl", path)
+
+
+def _summary_heading(stream: str) -> cloudwatch.TextWidget:
+    markdown = (
+        f"## Polling and enhanced fan-out on the stream `{stream}`\n"
+        "These figures cover the selected time range. Select a range without start-up, a backlog "
+        "or sample invocations, which inflate them."
+    )
+    return cloudwatch.TextWidget(markdown=markdown, width=WIDTH, height=2)
+
+
+def _latency_summary(
+    settings: StageSettings, label: str, watched: Watched
+) -> cloudwatch.SingleValueWidget:
+    """Returns one function's latency statistics over the dashboard's whole time range.
+
+    It uses a number widget, because a table widget would summarize the percentiles of each period.
+    """
+    lines = _latency_lines(settings, "ArrivalToReceive", {label: watched}, list(SUMMARY_LABELS))
+    return cloudwatch.SingleValueWidget(
+        title=f"{label}: arrival to receive (ms)",
+        metrics=[line.with_(label=SUMMARY_LABELS[line.statistic]) for line in lines],
+        set_period_to_time_range=True,
+        width=WIDTH,
+    )
 
 
 def _latency_graphs(
@@ -227,7 +266,14 @@ def _errors_graph(consumers: Sequence[Watched]) -> cloudwatch.GraphWidget:
     return graph("Function errors per minute, including redrives", lines)
 
 
-def _cost_graph(consumers: Sequence[Watched], memory_mb: Sequence[int]) -> cloudwatch.GraphWidget:
+def _poller_lag_graph(stream: str) -> cloudwatch.GraphWidget:
+    """Shows how far the stream's slowest poller is behind, whether or not it is in this app."""
+    label = "maximum, including this stage"
+    line = stream_metric("GetRecords.IteratorAgeMilliseconds", stream, label=label, statistic=MAX)
+    return graph("Lag of all pollers (ms)", [line])
+
+
+def _usage_graph(consumers: Sequence[Watched], memory_mb: Sequence[int]) -> cloudwatch.GraphWidget:
     lines = [
         cloudwatch.MathExpression(
             expression=f"duration{index} / 1000 * {memory} / 1024",

@@ -136,8 +136,9 @@ def publish_samples(samples: list[dict[str, Any]]) -> None:
         logger.info(MESSAGE, extra=summarize_line(fields) | {MESSAGE: fields})
     # The delay of a redriven or resent record measures the incident, and not the stream.
     from_stream = [sample for sample in samples if not sample["redriven"]]
-    # Each value compares the clocks of two machines, so it can be negative.
-    to_receive_ms = [sample["recv_ms"] - sample["arrival_ms"] for sample in from_stream]
+    # Each value compares the clocks of two machines, so it can be negative. One negative
+    # ArrivalToReceive would suppress the percentiles of the dashboard's whole time range.
+    to_receive_ms = [max(0, sample["recv_ms"] - sample["arrival_ms"]) for sample in from_stream]
     to_arrival_ms = [sample["arrival_ms"] - sample["sent_ms"] for sample in from_stream]
     plausible_ms = [value for value in to_arrival_ms if abs(value) <= MAX_SEND_TO_ARRIVAL_MS]
     if omitted := len(to_arrival_ms) - len(plausible_ms):

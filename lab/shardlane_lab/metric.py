@@ -7,9 +7,11 @@ statistics from ``GetMetricData``.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from fractions import Fraction
+from itertools import accumulate, pairwise
 from typing import Any
 
 KEPT_VALUES = 500
@@ -115,13 +117,34 @@ def percentile(ordered: Sequence[float], percent: float) -> float:
     Raises ``ValueError`` if there are no values, or unless ``percent`` is greater than 0 and at
     most 100.
     """
-    if not ordered:
+    return ordered[_nearest_rank(len(ordered), percent) - 1]
+
+
+def combined_percentile(rows: Iterable[MinuteStatistic], percent: float) -> float:
+    """Returns the nearest-rank percentile of all values of several minutes.
+
+    Each minute is weighted by its count, because a busy minute stores only a sample of its values.
+    """
+    weighted = sorted(pair for row in rows for pair in _weigh_values(row))
+    ranks = list(accumulate(weight for _, weight in weighted))
+    rank = _nearest_rank(max(ranks, default=0), percent)
+    return weighted[bisect_left(ranks, rank)][0]
+
+
+def _weigh_values(row: MinuteStatistic) -> Iterator[tuple[float, int]]:
+    """Pairs each stored value with the number of measured values that it represents."""
+    values = row.values or (row.minimum,)  # A row omits its values if they are all equal.
+    ranks = (math.ceil(row.count * step / len(values)) for step in range(len(values) + 1))
+    return zip(values, (high - low for low, high in pairwise(ranks)), strict=True)
+
+
+def _nearest_rank(count: int, percent: float) -> int:
+    if not count:
         raise ValueError("cannot compute a percentile of no values")
     if not 0 < percent <= 100:
         raise ValueError(f"percent must be greater than 0 and at most 100, got {percent}")
     # An exact fraction avoids floating-point error: 99.9% of 1,000 values must be rank 999.
-    rank = math.ceil(Fraction(str(percent)) * len(ordered) / 100)
-    return ordered[rank - 1]
+    return math.ceil(Fraction(str(percent)) * count / 100)
 
 
 def median_interval(ordered: Sequence[float]) -> tuple[float, float]:

@@ -243,6 +243,14 @@ def test_each_line_has_its_own_highest_latency_even_if_zero_or_negative(monkeypa
     assert output.maximums_ms == [7_000, 0, -2_000]
 
 
+def test_a_negative_latency_is_published_as_zero_but_logged_as_measured(monkeypatch):
+    function = Function(monkeypatch)
+    function.clock.now_ms -= 100
+    _, output = function(event("standard"))
+    assert output.values("ArrivalToReceive") == [329, 129, 0]
+    assert [each["recv_ms"] - each["arrival_ms"] for each in output.samples] == [329, 129, -71]
+
+
 def test_a_high_log_level_suppresses_the_samples_but_not_the_metrics(monkeypatch):
     _, output = Function(monkeypatch, POWERTOOLS_LOG_LEVEL="WARNING")(event("standard"))
     assert output.samples == []

@@ -9,6 +9,7 @@ import shutil
 import time
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -30,7 +31,7 @@ from shardlane_lab.errors import LabError
 from shardlane_lab.experiment import file as experiment_file
 from shardlane_lab.experiment.record import Journal, read_run, write_run
 from shardlane_lab.experiment.virtual import SimulatedRun
-from shardlane_lab.metric import Datum, dimensions, per_minute
+from shardlane_lab.metric import Datum, dimensions, per_minute, percentile
 from shardlane_lab.predict.fast_run import fast_run
 from shardlane_lab.predict.model import CALIBRATIONS
 from shardlane_lab.report.figures import figures
@@ -177,6 +178,47 @@ def test_a_period_with_a_negative_value_has_an_average_but_no_percentile():
     assert metrics.points(metric("p99")) == {1: 20}
 
 
+def summary_of(tmp_path, metrics):
+    """Returns the p50, p99, maximum and count that a number widget shows for the time range."""
+    statistics = ("p50", "p99", "Maximum", "SampleCount")
+    widget = graph(*([*AGE, {"stat": stat, "period": 60}] for stat in statistics))
+    widget["properties"] |= {"view": "singleValue", "setPeriodToTimeRange": True}
+    return re.findall("<b>(.*?)</b>", rendered(tmp_path, dashboard(widget), metrics))
+
+
+def test_a_summary_weights_each_minute_by_its_count(tmp_path):
+    start_up, steady = range(5_000, 7_000, 5), [70] * 4_000 + [130] * 2_000
+    metrics = recorded(start_up, *[steady] * 10)
+    assert summary_of(tmp_path, metrics) == ["70", "130", "6,995", "60,400"]
+
+
+@pytest.mark.parametrize(
+    ("minutes", "shown"),
+    [
+        ([[], []], ["no data"] * 4),
+        ([[], [1, 2], [], [999.7]], ["2", "1,000", "1,000", "3"]),
+        ([[5] * 600, [8, 9] * 1_000], ["8", "9", "9", "2,600"]),
+        ([[-1], [7, 8]], ["no data", "no data", "8", "3"]),
+    ],
+    ids=["empty", "gaps", "equal-values", "negative"],
+)
+def test_a_summary_covers_every_minute_including_a_partial_one(tmp_path, minutes, shown):
+    assert summary_of(tmp_path, replace(recorded(*minutes), partial_minutes=1)) == shown
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_percentile_of_unequal_minutes_is_close_to_the_exact_rank(seed):
+    random = Random(seed)
+    minutes = [
+        [random.expovariate(1 / mean_ms) for _ in range(random.choice([3, 499, 501, 7_001]))]
+        for mean_ms in (5_000, 50, 500, 70, 900)
+    ]
+    metrics, ordered = recorded(*minutes), sorted(value for each in minutes for value in each)
+    for percent in (50, 90, 99):
+        (shown,) = metrics.points(metric(f"p{percent}", 300)).values()
+        assert percentile(ordered, percent - 0.2) <= shown <= percentile(ordered, percent + 0.2)
+
+
 def test_the_axis_extends_to_negative_values(tmp_path):
     page = rendered(tmp_path, dashboard(graph([*AGE, MOST])), recorded([-1900], [-2000]))
     assert ">-1,800</text>" in page
@@ -234,7 +276,7 @@ def test_a_run_in_virtual_time_fills_its_widgets(assembly: Path, tmp_path: Path)
     }
     wanted = (
         *("Incoming", "Records read", "Arrival to", "Iterator age", "Fan-out", "GB-seconds"),
-        "Handler failures",
+        *("Handler failures", "Lag of all pollers", "lambda-standard:", "lambda-efo:"),
     )
     assert (metrics.minutes, metrics.partial_minutes) == (2, 1)
     assert [each for each in wanted if not any(title.startswith(each) for title in filled)] == []
@@ -345,6 +387,15 @@ def lines_with_data(assembly, folder, title):
     (widget,) = (widget for widget in shown.widgets if widget.title.startswith(title))
     lines = drawn_lines(widget, run_metrics(assembly, folder, shown.metrics))
     return {line.label: list(points.values()) for line, points in lines if points}
+
+
+def test_a_negative_sample_does_not_suppress_the_summary(assembly, tmp_path):
+    run = finished_run(start_s=0, seconds=120)
+    *samples, last = (replace(each, recv_ms=each.arrival_ms + 70) for each in run.samples)
+    samples.append(replace(last, recv_ms=last.arrival_ms - 3))
+    write_run(tmp_path, replace(run, samples=samples))
+    figures = lines_with_data(assembly, tmp_path, "lambda-efo:")
+    assert (figures["p50"], figures["records"]) == ([70], [len(samples)])
 
 
 @pytest.mark.parametrize("model", ["full", "fast"])

@@ -10,8 +10,10 @@ from pathlib import Path
 BEFORE_AGE_ALARMS = "03e53dd"
 """The last release whose alarms ignored the mapping's maximum record age."""
 BEFORE_PAYLOADS = "033b788"
+FIRST_WITH_MEASURE = "830da67"
 BEFORE_DEV_PARKED = "f600d43"
 """The last release whose ``dev`` stage had the ``stop`` policy."""
+MEASURE = {"stage": "measure", "stream_arn": "arn:aws:kinesis:eu-west-1:111122223333:stream/orders"}
 WITH_WORKER = {"worker.image": "public.ecr.aws/orders/worker:1"}
 
 
@@ -82,6 +84,8 @@ if __name__ == "__main__":
         synthesize_stopping_app(out / "stopping")
     if release == BEFORE_DEV_PARKED:
         synthesize(out / "dev-worker", context=WITH_WORKER, bundle=False)
-    if release in (BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED, BEFORE_PAYLOADS):
+    if release == FIRST_WITH_MEASURE:
+        synthesize(out / "measure", context=MEASURE, bundle=False)
+    if release in (BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED, BEFORE_PAYLOADS, FIRST_WITH_MEASURE):
         for name in ("dev", "prod"):
             synthesize(out / name, context={"stage": name}, bundle=False)

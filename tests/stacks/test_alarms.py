@@ -28,6 +28,7 @@ PUBLISHED = {
     **dict.fromkeys(("PolledEventCount", "FailedInvokeEventCount", "DroppedEventCount"), MAPPING),
     "OnFailureDestinationDeliveredEventCount": MAPPING,
     **dict.fromkeys(("IncomingRecords", "IncomingBytes", "GetRecords.Success"), STREAM),
+    "GetRecords.IteratorAgeMilliseconds": STREAM,
     "ReadProvisionedThroughputExceeded": STREAM,
     "WriteProvisionedThroughputExceeded": STREAM,
     "SubscribeToShard.Success": FAN_OUT,

@@ -70,18 +70,28 @@ def test_invocation_graphs_use_lambdas_metrics_and_say_whether_redrives_count(de
 
 def test_failures_follow_the_first_rows_and_precede_the_alarm_tiles(dev):
     widgets = sorted(body_of(dev)["widgets"], key=lambda widget: widget["y"])
-    sections = [widget["properties"] for widget in widgets if widget["type"] != "metric"]
+    _, *sections = [widget["properties"] for widget in widgets if widget["type"] != "metric"]
     assert [section.get("title") or section["markdown"] for section in sections] == [
         *("## Latency", "## Parking lot", "## Invocations", "## Failures", "## Throttles"),
-        *("Alarms", "## Throughput", "## Cost"),
+        *("Alarms", "## Throughput", "## Lambda compute usage"),
     ]
 
 
-def test_the_first_two_rows_show_latency_and_parked_keys(dev):
-    widgets = (widget for widget in body_of(dev)["widgets"] if widget["type"] == "metric")
+def test_the_first_two_rows_of_graphs_show_latency_and_parked_keys(dev):
+    widgets = (widget for widget in body_of(dev)["widgets"] if "yAxis" in widget["properties"])
     row_of = {widget["properties"]["title"]: widget["y"] for widget in widgets}
     # A consumer that you add with latency_metric has its graph between these rows.
     rows = {row for title, row in row_of.items() if not title.startswith("Arrival to handler")}
     first, second, *_ = sorted(rows)
     assert row_of["Send to arrival (ms)"] == row_of["Iterator age (ms)"] == first
     assert row_of["Parked keys"] == row_of["Keys failing for over 24 hours"] == second
+
+
+def test_only_the_stage_shows_the_lag_of_all_pollers_beside_the_throttles(dev, one_consumer):
+    widgets = {widget["properties"].get("title"): widget for widget in body_of(dev)["widgets"]}
+    throttles, lag = widgets["Stream throttles per minute"], widgets["Lag of all pollers (ms)"]
+    assert (lag["x"], lag["y"]) == (throttles["x"] + throttles["width"], throttles["y"])
+    ((_, name, _, stream, options),) = lag["properties"]["metrics"]
+    assert name == "GetRecords.IteratorAgeMilliseconds"
+    assert (stream, options["stat"]) == ("order-events", "Maximum")
+    assert name not in json.dumps(body_of(one_consumer))

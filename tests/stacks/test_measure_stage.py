@@ -10,7 +10,9 @@ from shardlane_lab.aws.assembly import construct_metadata
 from shardlane_lab.aws.template import read_supported
 from shardlane_lab.dashboard import read_dashboard
 from stacks.errors import SettingsError
-from tests.e2e.docs.blocks import named
+from stacks.settings import stage_settings
+from stacks.synth import file_context
+from tests.e2e.docs.blocks import named, works
 from tests.stacks.conftest import KEY
 from tests.stacks.deployment import lost
 from tests.stacks.own_consumer import with_lines
@@ -85,11 +87,29 @@ def test_no_two_dashboards_show_the_same_latency_series(measure, dev, prod):
     assert len(set.union(*series)) == 6
 
 
-def test_its_dashboard_starts_with_the_comparison_and_omits_the_processor(measure):
+@pytest.mark.parametrize("stage", ["measure", "dev", "prod"])
+def test_a_dashboard_starts_with_its_stream_and_the_figures_of_the_time_range(stage, request):
+    app = request.getfixturevalue(stage)
+    heading, *summaries = read_dashboard(app.folder).widgets[:3]
+    assert f"`{app.resolved(app.outputs)['StreamName']}`" in heading.markdown
+    assert "without start-up, a backlog or sample invocations" in heading.markdown
+    for label, summary in zip(("lambda-standard", "lambda-efo"), summaries, strict=True):
+        assert summary.is_summary
+        assert summary.title.startswith(label)
+        metrics = [line.metric for line in summary.lines]
+        assert [metric.stat for metric in metrics] == [
+            "p50",
+            "p90",
+            "p99",
+            "Maximum",
+            "SampleCount",
+        ]
+        series = {(metric.name, dict(metric.dimensions)["label"]) for metric in metrics}
+        assert series == {("ArrivalToReceive", label)}
+
+
+def test_its_dashboard_omits_the_processor(measure):
     metrics = read_dashboard(measure.folder).metrics
-    assert [(metric.name, metric.stat) for metric in metrics[:2]] == [
-        ("ArrivalToReceive", "p50")
-    ] * 2
     assert {each.name for each in metrics if each.namespace == "Shardlane"} == {"ArrivalToReceive"}
 
 
@@ -114,6 +134,48 @@ def test_only_any_has_a_note_about_the_bypassed_handler_and_the_filter(measure, 
 def test_a_setting_that_would_write_or_store_records_is_refused(synthesized, name, value):
     with pytest.raises(SettingsError, match=f"{name} must be .* latency-only, got .?{value}"):
         synthesized(stage="measure", **{name: value})
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("stream_name", "orders"),
+        ("stream_mode", "on-demand"),
+        ("shard_count", 2),
+        ("max_record_kib", 2_048),
+        ("warm_throughput_mibps", 10),
+    ],
+)
+def test_a_conflict_with_stream_arn_suggests_measure_before_the_harmful_fix(name, value):
+    stages, overrides = file_context()["stages"], {"stream_arn": STREAM, name: value}
+    advice = f"-c stage=measure.*deleted with its records.*backlog.*-c {name}=null"
+    with pytest.raises(SettingsError, match=advice):
+        stage_settings("prod", stages, overrides)
+    with pytest.raises(SettingsError, match=f"-c {name}=null") as error:
+        stage_settings("measure", stages, overrides)
+    assert "stage=measure" not in str(error.value)
+
+
+@synthesizes
+@pytest.mark.parametrize("context", [{}, {"payloads": "any"}, {"layout": "four-stacks"}], ids=str)
+def test_attaching_a_stream_to_another_layout_has_a_note(synthesized, measure, prod, context):
+    attached = synthesized(stage="prod", stream_arn=STREAM, **context)
+    effect = "replaces its stream and its mappings"
+    notes = construct_metadata(attached.folder, "aws:cdk:info")
+    assert sum(effect in text for _, text in notes) == 1
+    assert "aws:cdk:warning" not in attached.annotations
+    assert effect not in measure.annotations + prod.annotations
+
+
+@pytest.mark.long("it runs the planner in another process")
+def test_the_printed_plan_charges_fan_out_for_each_provisioned_shard():
+    block = named("measure-plan")
+    output = works(block.text, block.name)
+    polling_usd, fan_out_usd = (
+        float(re.search(f"Lambda, {row} .*", output)[0].split()[-3])
+        for row in ("standard mapping", "enhanced fan-out")
+    )
+    assert fan_out_usd - polling_usd > 4 * 730 * 0.015
 
 
 @synthesizes

@@ -72,7 +72,8 @@ def test_both_consumers_park_a_failing_record_and_have_no_age_limit(dev):
 
 def test_the_first_graphs_compare_both_consumers_on_one_axis(dev):
     body = json.loads(dev.resolved(dev.one(DASHBOARD).properties["DashboardBody"]))
-    median, tail, *_ = (each["properties"] for each in body["widgets"] if each["type"] == "metric")
+    widgets = (widget["properties"] for widget in body["widgets"])
+    median, tail, *_ = (widget for widget in widgets if widget.get("view") == "timeSeries")
 
     def lines(graph):
         return [

@@ -9,6 +9,7 @@ from functools import cache
 
 import pytest
 
+from shardlane_lab.dashboard import read_dashboard
 from stacks import config_file
 from stacks.constructs import MappingProps, ParkingLot, Policy, StreamAlarms
 from tests.stacks import released_app
@@ -20,6 +21,8 @@ from tests.stacks.released_app import (
     BEFORE_AGE_ALARMS,
     BEFORE_DEV_PARKED,
     BEFORE_PAYLOADS,
+    FIRST_WITH_MEASURE,
+    MEASURE,
     WITH_WORKER,
 )
 from tests.stacks.resolved_templates import TEMPLATE, load
@@ -183,12 +186,20 @@ def changes(before, after):
 
 
 @pytest.mark.parametrize("stage", ["dev", "prod"])
-@pytest.mark.parametrize("release", [BEFORE_DEV_PARKED, BEFORE_PAYLOADS])
+@pytest.mark.parametrize("release", [BEFORE_DEV_PARKED, BEFORE_PAYLOADS, FIRST_WITH_MEASURE])
 def test_the_cdk_json_of_a_release_gives_the_resources_of_that_release(
     released, synthesized, monkeypatch, release, stage
 ):
     monkeypatch.setattr(config_file, "CDK_JSON", checkout(release) / "cdk.json")
     assert changes(released(release, stage), synthesized(stage=stage)) == []
+
+
+def test_the_measure_stage_keeps_its_stack_resources_and_series(released, synthesized, monkeypatch):
+    monkeypatch.setattr(config_file, "CDK_JSON", checkout(FIRST_WITH_MEASURE) / "cdk.json")
+    before, after = released(FIRST_WITH_MEASURE, "measure"), synthesized(**MEASURE)
+    assert before.templates.keys() == after.templates.keys()
+    assert changes(before, after) == []
+    assert set(read_dashboard(before.folder).metrics) <= set(read_dashboard(after.folder).metrics)
 
 
 @pytest.mark.parametrize(("app", "context"), [("dev", {}), ("dev-worker", WITH_WORKER)])

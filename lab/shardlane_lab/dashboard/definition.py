@@ -48,6 +48,8 @@ class Widget:
     lines: tuple[Line, ...] = ()
     markdown: str = ""
     alarm_names: tuple[str, ...] = ()
+    is_summary: bool = False
+    """Whether the widget shows each line as one number that covers the whole time range."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +154,7 @@ def parse_widgets(body: str) -> tuple[Widget, ...]:
 
 
 def _parse_widget(widget: Mapping[str, Any], properties: Mapping[str, Any]) -> Widget:
+    is_number = properties.get("view") == "singleValue"
     return Widget(
         kind=widget["type"],
         title=properties.get("title", ""),
@@ -162,6 +165,7 @@ def _parse_widget(widget: Mapping[str, Any], properties: Mapping[str, Any]) -> W
         lines=tuple(_parse_line(entry, properties) for entry in properties.get("metrics", ())),
         markdown=properties.get("markdown", ""),
         alarm_names=tuple(arn.partition(":alarm:")[2] for arn in properties.get("alarms", ())),
+        is_summary=is_number and properties.get("setPeriodToTimeRange", False),
     )
 
 

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from shardlane_lab.aws.cloudwatch import embedded_data
 from shardlane_lab.aws.template import Template, read_supported
 from shardlane_lab.errors import LabError
 from shardlane_lab.experiment.record import Run, read_run
-from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, per_minute, percentile
+from shardlane_lab.metric import Datum, Dimensions, MinuteStatistic, combined_percentile, per_minute
 from shardlane_lab.report.figures import full_minutes, minute_zero_ms
 
 Points = Mapping[int, float]
@@ -79,9 +78,7 @@ def _compute_statistic(rows: Sequence[MinuteStatistic], stat: str) -> float:
             return max(row.maximum for row in rows)
     if not stat.startswith("p") or not stat[1:].replace(".", "", 1).isdigit():
         raise LabError(f"the statistic {stat} is not supported in the preview")
-    # A row omits its individual values if they are all equal.
-    row_values = (row.values or [row.minimum] * row.count for row in rows)
-    return percentile(sorted(chain.from_iterable(row_values)), float(stat[1:]))
+    return combined_percentile(rows, float(stat[1:]))
 
 
 def run_metrics(assembly: Path, folder: Path, wanted: Iterable[Metric]) -> Recorded:
@@ -146,7 +143,8 @@ def _derive_latency_metrics(run: Run, missing_metrics: Iterable[Metric]) -> Iter
     for sample in run.samples:
         label = kinds.get(sample.label, sample.label)
         for name, latency_ms in (
-            ("ArrivalToReceive", sample.arrival_to_receive_ms),
+            # The app's functions also publish a negative value of this metric as 0.
+            ("ArrivalToReceive", max(0.0, sample.arrival_to_receive_ms)),
             ("SendToArrival", sample.send_to_arrival_ms),
         ):
             if not sample.redriven and (metric := metrics_by_key.get((name, label))):

@@ -6,12 +6,13 @@ import ast
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from shardlane_lab.dashboard.definition import Alarm, Dashboard, Line, Widget
-from shardlane_lab.dashboard.metrics import Points, Recorded
+from shardlane_lab.dashboard.metrics import Metric, Points, Recorded
 from shardlane_lab.errors import LabError
 
 _OPERATORS: Mapping[type[ast.AST], Callable[[float, float], float]] = {
@@ -24,8 +25,13 @@ _OPERATORS: Mapping[type[ast.AST], Callable[[float, float], float]] = {
 
 def drawn_lines(widget: Widget, metrics: Recorded) -> list[tuple[Line, Points]]:
     """Returns the visible lines with their points. Raises ``LabError`` for an unsupported statistic
-    or expression."""
-    series = [(line, metrics.points(line.metric) if line.metric else {}) for line in widget.lines]
+    or expression. In a summary, the point at minute 0 covers the whole time range."""
+
+    def points(metric: Metric) -> Points:
+        period_s = 60 * metrics.minutes if widget.is_summary else metric.period_s
+        return metrics.points(replace(metric, period_s=period_s))
+
+    series = [(line, points(line.metric) if line.metric else {}) for line in widget.lines]
     points_by_id = {line.id: values for line, values in series if line.id}
     return [
         (line, _evaluate_expression(line.expression, points_by_id) if line.expression else values)
@@ -116,6 +122,12 @@ def _build_widget_context(
         lines = drawn_lines(widget, metrics)
     except LabError as error:
         return context | {"problem": str(error)}
+    if widget.is_summary:
+        numbers = [
+            (line, _format_number(values[0]) if 0 in values else "no data")
+            for line, values in lines
+        ]
+        return context | {"numbers": numbers}
     widget_metrics = {line.metric for line, _ in lines}
     alarms = [alarm for alarm in dashboard.alarms if alarm.metric in widget_metrics]
     period_s = max((line.metric.period_s for line in widget.lines if line.metric), default=60)
@@ -179,7 +191,7 @@ def _format_tick(value: float, _: object) -> str:
 
 
 def _format_number(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
+    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def _draw_graph(

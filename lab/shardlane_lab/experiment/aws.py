@@ -149,7 +149,12 @@ def _find_mismatches(
 
 # --- the run ------------------------------------------------------------------------------------
 
-OF_STREAM = ("IncomingRecords", "GetRecords.Success", "ReadProvisionedThroughputExceeded")
+OF_STREAM = (
+    "IncomingRecords",
+    "GetRecords.Success",
+    "GetRecords.IteratorAgeMilliseconds",
+    "ReadProvisionedThroughputExceeded",
+)
 OF_CONSUMER = (
     "SubscribeToShard.Success",
     "SubscribeToShard.RateExceeded",

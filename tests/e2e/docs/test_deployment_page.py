@@ -79,7 +79,11 @@ def test_the_sample_event_and_the_load_fill_the_latency_graph(
         if row.name in ("ArrivalToReceive", "SendToArrival"):
             assert abs(row.maximum) < HANG_MS
     assert by_label == by_function == {"lambda-standard": 30, "lambda-efo": 30 + 3}
-    first_graph = next(each for each in read_dashboard(assembly).widgets if each.lines)
+    standard, efo, first_graph, *_ = (w for w in read_dashboard(assembly).widgets if w.lines)
+    assert [drawn_lines(summary, metrics)[-1][1] for summary in (standard, efo)] == [
+        {0: 30},
+        {0: 33},
+    ]
     drawn = [line.label for line, points in drawn_lines(first_graph, metrics) if points]
     assert drawn == ["lambda-standard", "lambda-efo"]
 
