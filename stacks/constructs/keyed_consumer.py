@@ -70,6 +70,7 @@ class KeyedConsumer(Construct):
             Default: no limit.
 
     Attributes:
+        function (lambda_.IFunction): The function that you passed, for example for further grants.
         mapping (lambda_.EventSourceMapping): The event source mapping.
         props (MappingProps): The mapping's settings.
         source (StreamSource): The `stream`, its fan-out `consumer` if any, and the source `arn`.
@@ -111,6 +112,9 @@ class KeyedConsumer(Construct):
     ) -> None:
         _check_arguments(redrive_every_min, paused, max_parked_keys)
         super().__init__(scope, construct_id)
+        # A subclass can have its own attribute or property of this name, which must not change.
+        if "function" not in dir(self):
+            self.function = function
         self.props = mapping or MappingProps()
         self.source = StreamSource.of(source)
         check_target(Stack.of(self), function)
