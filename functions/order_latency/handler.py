@@ -12,7 +12,8 @@ With the stage setting ``"payloads": "any"``, records from the stream are only t
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from aws_lambda_powertools import Logger, Metrics
@@ -55,8 +56,19 @@ processor.metrics = BatchMetrics(os.environ.get("PARKING_CONSUMER") or LABEL)
 clock = SystemClock()
 
 
+@contextmanager
+def flushing_metrics() -> Iterator[None]:
+    """Publishes the metrics that are pending when a call ends, including any that you added."""
+    add_function_dimensions()  # add_metric also publishes a line, when a metric has 100 values.
+    try:
+        yield
+    finally:
+        flush_metrics()
+
+
 @processor.entrypoint
 @logger.inject_lambda_context
+@flushing_metrics()
 def lambda_handler(event: dict[str, Any], context: Any) -> Any:
     """Returns a partial batch response with the first sequence number to retry, if any."""
     invoked_ms = clock.wall_ms()  # The latency must not include the read of the parking table.
@@ -76,6 +88,7 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
 
     def record_handler(record: Record) -> None:
         # With "payloads": "any", no record from the stream reaches this function.
+        # Metrics is not thread-safe, so add your own metrics after the batch, and not here.
         called_ms = clock.wall_ms()
         payload = parse_test_load(record)
         # An experiment with a slow handler also measures the wait within the batch.
@@ -91,6 +104,7 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
         event=event, record_handler=record_handler, processor=processor, context=context
     )
     publish_samples(list(samples))
+    # Add your own metrics here: docs/guides/lambda.md#your-own-metrics
     return response
 
 
@@ -161,10 +175,26 @@ def publish_metrics(values_ms: Mapping[str, Sequence[float]]) -> None:
         for name, values in values_ms.items():
             if chunk := values[start : start + MAX_METRICS]:
                 metrics.metric_set[name] = {"Unit": MetricUnit.Milliseconds.value, "Value": chunk}
-        # Stages can share a service and a label, so the dashboard uses this second dimension set.
-        if function := os.environ.get("AWS_LAMBDA_FUNCTION_NAME"):
-            metrics.add_dimensions(label=LABEL, function=function)
+        flush_metrics()
+
+
+def flush_metrics() -> None:
+    """Publishes the pending metrics, if there are any, with both dimension sets."""
+    if metrics.metric_set:
+        add_function_dimensions()
         metrics.flush_metrics()
+        add_function_dimensions()  # A flush removes them, and further metrics can follow.
+
+
+def add_function_dimensions() -> None:
+    """Adds the dashboard's dimension set, unless the next line already has it.
+
+    The default set is not enough, because stages can share a service and a label.
+    """
+    if function := os.environ.get("AWS_LAMBDA_FUNCTION_NAME"):
+        dimensions = metrics.default_dimensions | {"label": LABEL, "function": function}
+        if dimensions not in metrics.provider.dimension_sets:
+            metrics.add_dimensions(label=LABEL, function=function)
 
 
 def summarize_line(fields: dict[str, Any]) -> dict[str, Any]:

@@ -65,15 +65,15 @@ class Function:
         service = f"order-latency-{next(_numbers)}"
         self._written = io.StringIO()
         with redirect_stdout(self._written):
-            self._module = load(
+            self.module = load(
                 ENVIRON | {"POWERTOOLS_SERVICE_NAME": service} | environ, monkeypatch
             )
         self.clock = FixedClock()
-        self._module.clock = self.clock  # type: ignore[attr-defined]
+        self.module.clock = self.clock  # type: ignore[attr-defined]
 
     def __call__(self, event: Any) -> tuple[Any, Output]:
         with redirect_stdout(self._written):
-            response = self._module.lambda_handler(event, Context())
+            response = self.module.lambda_handler(event, Context())
         return response, Output(self._written.getvalue())
 
 

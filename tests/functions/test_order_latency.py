@@ -61,7 +61,8 @@ def test_outside_lambda_the_metrics_have_only_service_and_label(function: Functi
     (directive,) = measured["_aws"]["CloudWatchMetrics"]
     assert directive["Namespace"] == "Shardlane"
     assert [sorted(each) for each in directive["Dimensions"]] == [["label", "service"]]
-    assert {each["Unit"] for each in directive["Metrics"]} == {"Milliseconds"}
+    units = {each["Name"]: each["Unit"] for each in directive["Metrics"]}
+    assert units["ArrivalToReceive"] == units["SendToArrival"] == "Milliseconds"
     assert measured["label"] == "lambda-efo"
 
 
@@ -207,7 +208,7 @@ def test_a_key_is_measured_in_order(function: Function) -> None:
 def test_an_empty_batch_is_a_success(function: Function) -> None:
     response, output = function(event("empty"))
     assert response == {"batchItemFailures": []}
-    assert output.logs == output.metrics == []
+    assert output.logs == output.values("ArrivalToReceive") == []
 
 
 @pytest.mark.parametrize("wrong", [{}, {"Records": None}, {"Records": "many"}, [], None])
