@@ -25,6 +25,9 @@ def build(app: App) -> Stack:
         code=lambda_.Code.from_asset(str(CODE), exclude=["**/__pycache__"]),
         handler="billing.lambda_handler",
         layers=[ShardlaneLayer(stack, "Shardlane")],
+        # A backlog fills the batches. Allow 512 MB if the records are KPL aggregates.
+        memory_size=256,
+        environment={"MALLOC_ARENA_MAX": "1"},  # Otherwise, memory grows with each worker.
         timeout=Duration.seconds(30),
         log_group=logs.LogGroup(
             stack,

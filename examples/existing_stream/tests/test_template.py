@@ -32,6 +32,13 @@ def test_the_function_has_the_layer_and_parks_failures(template):
     )
 
 
+def test_the_function_has_memory_for_full_batches(template):
+    variables = Match.object_like({"MALLOC_ARENA_MAX": "1"})
+    template.has_resource_properties(
+        "AWS::Lambda::Function", {"MemorySize": 256, "Environment": {"Variables": variables}}
+    )
+
+
 def test_parked_records_outlive_the_stack(template):
     template.has_resource("AWS::DynamoDB::Table", {"DeletionPolicy": "Retain"})
 
