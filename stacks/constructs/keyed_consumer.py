@@ -148,14 +148,7 @@ class KeyedConsumer(Construct):
         self.name = self.part.consumer
         self.alarms = self._create_alarms(alarms) if alarms else None
         self._join_shared_function(function, alarms, schedule, paused=bool(paused))
-        for warning_id, text in (
-            *warnings_about(function, self.props, self.source),
-            *filter_warnings(_get_filter_patterns(resource)),
-            *_pause_warnings(self.watched.pause, alarms, resource.starting_position),
-        ):
-            Annotations.of(self).add_warning_v2(warning_id, text)
-        for note in default_limit_notes(self.props):
-            Annotations.of(self).add_info(note)
+        self._add_annotations(function, resource, alarms)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -269,6 +262,21 @@ class KeyedConsumer(Construct):
             batching_window_s=self.props.batching_window_s,
             latency_metric=self.latency_metric,
         )
+
+    def _add_annotations(
+        self,
+        function: lambda_.IFunction,
+        resource: lambda_.CfnEventSourceMapping,
+        alarms: AlarmProps | None,
+    ) -> None:
+        for warning_id, text in (
+            *warnings_about(function, self.props, self.source),
+            *filter_warnings(_get_filter_patterns(resource)),
+            *_pause_warnings(self.watched.pause, alarms, resource.starting_position),
+        ):
+            Annotations.of(self).add_warning_v2(warning_id, text)
+        for note in default_limit_notes(self.props):
+            Annotations.of(self).add_info(note)
 
     def _create_alarms(self, props: AlarmProps) -> ConsumerAlarms:
         """Creates the consumer's alarms.
