@@ -28,9 +28,9 @@ OF_A_NEW_STREAM = (
     "warm_throughput_mibps",
 )
 REPLACED_STREAM_NOTE = (
-    "If this stage is already deployed without this stream_arn, deploying it replaces its stream "
-    "and its mappings. A stream that the stage created is deleted with its records, unless it was "
-    "deployed with removal set to retain."
+    "Adding or changing stream_arn in a deployed stage replaces its stream and its mappings. A "
+    "stream that the stage created is deleted with its records, unless it was deployed with "
+    "removal set to retain."
 )
 _LATENCY_ONLY_VALUES = {
     "payloads": "any",
@@ -240,11 +240,11 @@ class StageSettings(Validated):
         if self.layout == "latency-only":
             return f"Remove it, or pass -c {name}=null. This layout creates and deletes no stream."
         return (
-            "To measure the existing stream in a separate stack, pass -c stage=measure. "
-            f"{REPLACED_STREAM_NOTE} By default, its functions then read the attached stream's "
-            "backlog and park every record that is not test load. To attach the stream anyway, "
-            "read docs/reference/settings.md#attach-an-existing-stream, and then remove "
-            f"{name} or pass -c {name}=null."
+            "To measure that stream in a separate stack, pass -c stage=measure.\n"
+            f"The alternative can lose data. {REPLACED_STREAM_NOTE} By default, the functions then "
+            "read the attached stream's backlog and park every record that is not test load. To "
+            "attach it anyway, read docs/reference/settings.md#attach-an-existing-stream, and then "
+            f"remove {name} or pass -c {name}=null."
         )
 
     @model_validator(mode="after")

@@ -148,7 +148,7 @@ def test_a_setting_that_would_write_or_store_records_is_refused(synthesized, nam
 )
 def test_a_conflict_with_stream_arn_suggests_measure_before_the_harmful_fix(name, value):
     stages, overrides = file_context()["stages"], {"stream_arn": STREAM, name: value}
-    advice = f"-c stage=measure.*deleted with its records.*backlog.*-c {name}=null"
+    advice = f"(?s)-c stage=measure.*deleted with its records.*backlog.*-c {name}=null"
     with pytest.raises(SettingsError, match=advice):
         stage_settings("prod", stages, overrides)
     with pytest.raises(SettingsError, match=f"-c {name}=null") as error:
