@@ -63,7 +63,11 @@ def flushing_metrics() -> Iterator[None]:
     try:
         yield
     finally:
-        flush_metrics()
+        try:
+            flush_metrics()
+        finally:
+            # An unused dimension, or a value that failed the flush, must not affect the next call.
+            metrics.clear_metrics()
 
 
 @processor.entrypoint
@@ -104,7 +108,8 @@ def lambda_handler(event: dict[str, Any], context: Any) -> Any:
         event=event, record_handler=record_handler, processor=processor, context=context
     )
     publish_samples(list(samples))
-    # Add your own metrics here: docs/guides/lambda.md#your-own-metrics
+    # Call metrics.add_metric here, as in docs/guides/lambda.md#your-own-metrics. Like
+    # record_handler, this line is bypassed with "payloads": "any".
     return response
 
 

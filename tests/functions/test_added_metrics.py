@@ -93,3 +93,21 @@ def test_the_latency_keeps_its_dimensions_after_the_owner_flushes(monkeypatch):
     function.module.publish_samples = flush_and_publish
     _, output = function({"Records": [entry(0, data=LOAD)]})
     assert published(output) == published(output, "ArrivalToReceive") == (1, 1)
+
+
+def test_a_dimension_without_a_metric_does_not_change_the_next_calls_series(monkeypatch):
+    function = Function(monkeypatch)
+    function.module.metrics.add_dimension("tenant", "alice")
+    function({"Records": []})
+    _, output = function({"Records": [entry(0, data=LOAD)]})
+    assert published(output, "ArrivalToReceive") == (1, 1)
+
+
+def test_a_failed_flush_does_not_fail_the_next_call(monkeypatch):
+    function, batch = Function(monkeypatch), {"Records": [entry(0, data=LOAD)]}
+    function.module.metrics.add_metadata("not_json", object())
+    with pytest.raises(TypeError):
+        function(batch)
+    response, output = function(batch)
+    assert response == {"batchItemFailures": []}
+    assert published(output, "ArrivalToReceive") == (1, 1)

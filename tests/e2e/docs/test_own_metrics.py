@@ -1,6 +1,7 @@
 """Compares the count that the Lambda guide's recipe publishes with the orders that were written."""
 
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import FailurePolicy
 from tests.e2e.docs.blocks import named
@@ -33,7 +34,11 @@ class Sink:
 
 
 def recipe(deployment, handler):
-    names = {"processor": deployment.processor, "record_handler": handler}
+    names = {
+        "processor": deployment.processor,
+        "record_handler": handler,
+        "process_partial_response": process_partial_response,
+    }
     exec(named("own-metrics").text, names)
     return names["lambda_handler"]
 
