@@ -138,9 +138,10 @@ class CloudAssembly:
             and self.construct_of[resource.logical_id] not in SHIPPED_STORAGE
         ]
         added = self._needed_by([each for each in mappings if each not in ours] + storage)
-        added -= self._needed_by(ours)
+        detached = self._without_access_to({resource.logical_id for resource in storage})
+        added -= detached._needed_by(ours)
         part = CloudAssembly(self.folder)
-        part.__dict__["templates"] = templates = copy.deepcopy(self.templates)
+        part.__dict__["templates"] = templates = detached.templates
         for resource in self.resources:
             if resource.logical_id in added:
                 del templates[resource.stack]["Resources"][resource.logical_id]
@@ -153,8 +154,8 @@ class CloudAssembly:
     @property
     def added(self) -> set[str]:
         """The logical IDs of the resources that ``shipped`` omits."""
-        shipped = self.shipped.resources
-        return {resource.logical_id for resource in self.resources if resource not in shipped}
+        shipped = {resource.logical_id for resource in self.shipped.resources}
+        return {resource.logical_id for resource in self.resources} - shipped
 
     def copy_for_the_lab(self, folder: Path) -> Path:
         """Copy the assembly with a placeholder in each variable that refers to a database.
@@ -227,6 +228,20 @@ class CloudAssembly:
             for each in self.resources
             if "S3Key" in each.properties.get(code, {})
         }
+
+    def _without_access_to(self, logical_ids: set[str]) -> CloudAssembly:
+        """Return a copy without the grants and the variables that refer to these resources."""
+        part = CloudAssembly(self.folder)
+        part.__dict__["templates"] = copy.deepcopy(self.templates)
+        for policy in part.of_type("AWS::IAM::Policy"):
+            statements = policy.properties["PolicyDocument"]["Statement"]
+            statements[:] = [each for each in statements if not logical_ids & _references(each)]
+        for function in part.of_type("AWS::Lambda::Function"):
+            variables = function.properties.get("Environment", {}).get("Variables", {})
+            for name, value in list(variables.items()):
+                if logical_ids & _references(value):
+                    del variables[name]
+        return part
 
     def _needed_by(self, resources: list[Resource]) -> set[str]:
         """Return the logical IDs of the resources and of all that they refer to, even indirectly.

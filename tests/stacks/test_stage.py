@@ -106,7 +106,7 @@ def _allowed(assembly: CloudAssembly, function: dict[str, Any]) -> list[tuple[An
     A resource is given as its ARN, or as its type followed by any suffix of the ARN.
     """
     found = []
-    for statement in assembly.statements(_role(assembly, function)):
+    for statement in assembly.shipped.statements(_role(assembly, function)):
         target = statement["Resource"]
         if not isinstance(target, str):
             resource, attribute = assembly.follow(target)

@@ -45,6 +45,8 @@ key = aws_dynamodb.Attribute(name="id", type=aws_dynamodb.AttributeType.STRING)
 table = aws_dynamodb.Table(self, "Invoices", partition_key=key)
 table.grant_read_write_data(function)
 function.add_environment("INVOICES", table.table_name)
+table.grant_write_data(efo.function)
+efo.function.add_environment("INVOICES", table.table_name)
 CfnOutput(self, "InvoicesTable", value=table.table_name)
 bucket = aws_s3.Bucket(
     self, "Receipts", removal_policy=RemovalPolicy.DESTROY, auto_delete_objects=True
