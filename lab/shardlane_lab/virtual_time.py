@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Coroutine
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -52,6 +53,11 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._jumping.now_s
 
 
+suspended_loop: ContextVar[VirtualTimeLoop | None] = ContextVar("suspended_loop", default=None)
+"""The loop that a trial has suspended to call a handler. The processor's threads and the tasks of
+the handler's own loop inherit the value."""
+
+
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:
     """Runs ``main`` to completion in virtual time and returns its result.
 
@@ -71,5 +77,11 @@ async def end_task(task: asyncio.Task[Any]) -> None:
 
 
 def wall_ms() -> float:
-    """Returns the virtual time in epoch milliseconds: ``EPOCH_MS`` plus the running loop's time."""
-    return EPOCH_MS + asyncio.get_running_loop().time() * 1000.0
+    """Returns the virtual time in epoch milliseconds: ``EPOCH_MS`` plus the running loop's time.
+
+    In a trial's handler, the trial's suspended loop is used unless another virtual loop is running.
+    """
+    loop = suspended_loop.get()
+    if loop is None or isinstance(asyncio._get_running_loop(), VirtualTimeLoop):
+        return EPOCH_MS + asyncio.get_running_loop().time() * 1000.0
+    return EPOCH_MS + loop.time() * 1000.0

@@ -12,6 +12,7 @@ import tempfile
 import traceback
 import uuid
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -305,8 +306,10 @@ class InProcessFunction:
 
     async def _call(self, event: dict[str, Any], context: Context) -> Any:
         leave_lambda_runtime()
-        # Run the handler first, so that its effects remain if the invocation then times out.
-        response = self.handler(event, context)
+        # Run the handler first, so that its effects remain if the invocation then times out. A
+        # trial suspends its event loop, because no loop is running when Lambda calls a handler.
+        with getattr(asyncio.get_running_loop(), "shardlane_suspended", nullcontext)():
+            response = self.handler(event, context)
         if inspect.isawaitable(response):
             response = await response
         duration_s = self.duration_s(event) if callable(self.duration_s) else self.duration_s

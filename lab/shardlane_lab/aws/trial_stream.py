@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from shardlane_lab.kinesis.client import InProcessKinesis
 from shardlane_lab.kinesis.model import Kinesis
-from shardlane_lab.virtual_time import VirtualTimeLoop, wall_ms
+from shardlane_lab.virtual_time import VirtualTimeLoop, suspended_loop, wall_ms
 
 T = TypeVar("T")
 STREAM = "orders"
@@ -20,15 +20,17 @@ MOST_AT_ONCE = 500
 class _TrialLoop(VirtualTimeLoop):
     @contextmanager
     def shardlane_suspended(self) -> Iterator[None]:
-        """Suspends this event loop, so that the processor can run an async handler on its own loop.
+        """Suspends this event loop, so that a handler or the processor can run its own loop.
         Virtual time does not advance in the meantime."""
         task = asyncio.current_task()
         assert task is not None  # Every invocation runs in a task.
         asyncio._leave_task(self, task)
         asyncio._set_running_loop(None)
+        token = suspended_loop.set(self)
         try:
             yield
         finally:
+            suspended_loop.reset(token)
             asyncio._set_running_loop(self)
             asyncio._enter_task(self, task)
 

@@ -159,7 +159,10 @@ class Run:
         in_threads = self._environment.has_threads and not is_async(handler)
 
         async def call_on_loop(argument: Any) -> Any:
-            return call(argument)
+            # Only a simulation calls a synchronous handler here. The lab's pytest fixture suspends
+            # its event loop, because no loop is running on a real worker's handler threads.
+            with getattr(self._loop, "shardlane_suspended", contextlib.nullcontext)():
+                return call(argument)
 
         chosen = call if in_threads or is_async(handler) else call_on_loop
         if isinstance(channel, BatchChannel):
