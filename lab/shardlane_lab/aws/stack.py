@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import random
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -36,9 +36,10 @@ from shardlane_lab.aws.sandbox import LOCAL_REGION, FunctionConfig, InvokeResult
 from shardlane_lab.aws.schedules import ScheduleSpec
 from shardlane_lab.aws.services import LocalAws, create_resources, destination
 from shardlane_lab.aws.setup_script import SetupScript
-from shardlane_lab.aws.template import MappingSpec, Template
+from shardlane_lab.aws.template import MappingSpec, Template, source_of
 from shardlane_lab.errors import InvocationRefused, LabError
 from shardlane_lab.kinesis.client import InProcessKinesis
+from shardlane_lab.kinesis.errors import ServiceError
 from shardlane_lab.kinesis.limits import Caller, Delays, Limits
 from shardlane_lab.kinesis.model import Kinesis
 from shardlane_lab.kinesis.server import KinesisServer
@@ -99,7 +100,8 @@ class LocalStack:
         self._lambda = LambdaApi(self.functions, self)
         self.kinesis_endpoint = ""
         self.arns: dict[str, str] = {}
-        """The ARNs of the streams and stream consumers, by name."""
+        """The ARNs of the streams and stream consumers, by name. A stream consumer's name is unique
+        only within its stream, so its ARN also has the key ``STREAM/NAME``."""
 
     async def __aenter__(self) -> LocalStack:
         try:
@@ -171,15 +173,20 @@ class LocalStack:
         self.kinesis_endpoint = f"http://127.0.0.1:{port}"
         client = InProcessKinesis(self.model, system_wall_ms)
         for stream in self._template.streams:
-            self.arns[stream.name] = await create_stream(
-                client,
-                stream.name,
-                shards=stream.shard_count,
-                retention_hours=stream.retention_hours,
-            )
+            with _report_refusal(f"the stream {stream.name!r}"):
+                self.arns[stream.name] = await create_stream(
+                    client,
+                    stream.name,
+                    shards=stream.shard_count,
+                    retention_hours=stream.retention_hours,
+                )
+        stream_names = set(self.arns)
         for consumer in self._template.consumers:
-            stream_arn = self.arns[consumer.stream]
-            self.arns[consumer.name] = await register_consumer(client, stream_arn, consumer.name)
+            with _report_refusal(f"the stream consumer {consumer.name!r} of {consumer.stream!r}"):
+                arn = await register_consumer(client, self.arns[consumer.stream], consumer.name)
+            self.arns[f"{consumer.stream}/{consumer.name}"] = arn
+            if consumer.name not in stream_names:
+                self.arns[consumer.name] = arn
 
     def _add_function(self, config: FunctionConfig) -> None:
         function = LocalFunction(
@@ -202,7 +209,9 @@ class LocalStack:
             function_name=function.config.name,
             role_arn=function.config.role_arn,
             stream_arn=self.arns[spec.stream],
-            consumer_arn=self.arns[spec.consumer] if spec.consumer else None,
+            consumer_arn=self._get_consumer_arn(spec.stream, spec.consumer)
+            if spec.consumer
+            else None,
         )
         api_entry = self._lambda.mappings[spec.uuid] = Mapped(spec, identity)
         if not spec.enabled:
@@ -288,6 +297,9 @@ class LocalStack:
             **self._lambda.variables(),
         }
 
+    def _get_consumer_arn(self, stream: str, name: str) -> str:
+        return {source_of(arn): arn for arn in self.arns.values()}[stream, name]
+
     def _resolve_consumer_arns(self, config: FunctionConfig) -> FunctionConfig:
         """Replaces placeholder ARNs of stream consumers in the function's environment. A real ARN
         contains the registration time, which a template cannot know."""
@@ -295,8 +307,9 @@ class LocalStack:
         for consumer in self._template.consumers:
             stream_arn = self.arns[consumer.stream]
             placeholder = f"{stream_arn}/consumer/{consumer.name}:0"
+            arn = self._get_consumer_arn(consumer.stream, consumer.name)
             for name, value in environment.items():
-                environment[name] = value.replace(placeholder, self.arns[consumer.name])
+                environment[name] = value.replace(placeholder, arn)
         return replace(config, environment=environment)
 
     def _log(self, function_name: str, line: str) -> None:
@@ -311,3 +324,12 @@ class LocalStack:
         self._feed.observe(datum)
         if self._observer is not None:
             self._observer(datum)
+
+
+@contextlib.contextmanager
+def _report_refusal(resource: str) -> Iterator[None]:
+    """Converts an error of the local Kinesis to a ``LabError`` that names the resource."""
+    try:
+        yield
+    except ServiceError as error:
+        raise LabError(f"cannot create {resource}: {error}") from error

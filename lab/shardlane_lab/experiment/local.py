@@ -38,7 +38,7 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
         )
     (stream,) = streams
     functions = {function.name: function for function in template.functions}
-    stream_consumers = {consumer.name: consumer for consumer in template.consumers}
+    stream_consumers = list(template.consumers)
     mappings, consumers = [], []
     for label, consumer in experiment.labels():
         record = shipped_consumer(label, consumer.kind)
@@ -61,8 +61,7 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
                 mapping_uuid=mapping.uuid,
             )
         if record.efo_consumer:
-            consumer_spec = ConsumerSpec(name=record.efo_consumer, stream=stream)
-            stream_consumers.setdefault(record.efo_consumer, consumer_spec)
+            stream_consumers.append(ConsumerSpec(name=record.efo_consumer, stream=stream))
         consumers.append(record)
     run_template = replace(
         template,
@@ -70,7 +69,7 @@ def wire(experiment: Experiment, template: Template) -> tuple[Template, list[Con
             replace(spec, shard_count=experiment.shards) if spec.name == stream else spec
             for spec in template.streams
         ),
-        consumers=tuple(stream_consumers.values()),
+        consumers=tuple(dict.fromkeys(stream_consumers)),
         functions=tuple(functions.values()),
         mappings=tuple(mappings),
     )
