@@ -524,18 +524,18 @@ async def create_stream(
     request: dict[str, Any] = {"StreamName": name, "ShardCount": shards}
     if shards is None:
         request = {"StreamName": name, "StreamModeDetails": {"StreamMode": "ON_DEMAND"}}
-    await kinesis.call("CreateStream", request)
+    await _call_within_rate(kinesis, "CreateStream", request)
     arn = await _wait_for_stream(kinesis, name)
     if retention_hours > 24:
         retention_request = {"StreamName": name, "RetentionPeriodHours": retention_hours}
-        await kinesis.call("IncreaseStreamRetentionPeriod", retention_request)
+        await _call_within_rate(kinesis, "IncreaseStreamRetentionPeriod", retention_request)
         await _wait_for_stream(kinesis, name)
     return arn
 
 
 async def _wait_for_stream(kinesis: InProcessKinesis, name: str) -> str:
     while True:
-        response = await kinesis.call("DescribeStreamSummary", {"StreamName": name})
+        response = await _call_within_rate(kinesis, "DescribeStreamSummary", {"StreamName": name})
         summary = response["StreamDescriptionSummary"]
         if summary["StreamStatus"] == "ACTIVE":
             return str(summary["StreamARN"])
@@ -545,9 +545,24 @@ async def _wait_for_stream(kinesis: InProcessKinesis, name: str) -> str:
 async def register_consumer(kinesis: InProcessKinesis, stream_arn: str, name: str) -> str:
     """Registers a stream consumer, and returns its ARN once it is ACTIVE."""
     request = {"StreamARN": stream_arn, "ConsumerName": name}
-    arn = (await kinesis.call("RegisterStreamConsumer", request))["Consumer"]["ConsumerARN"]
+    response = await _call_within_rate(kinesis, "RegisterStreamConsumer", request)
+    arn = response["Consumer"]["ConsumerARN"]
     while True:
-        response = await kinesis.call("DescribeStreamConsumer", {"ConsumerARN": arn})
+        response = await _call_within_rate(kinesis, "DescribeStreamConsumer", {"ConsumerARN": arn})
         if response["ConsumerDescription"]["ConsumerStatus"] == "ACTIVE":
             return str(arn)
+        await asyncio.sleep(0.05)
+
+
+async def _call_within_rate(
+    kinesis: InProcessKinesis, operation: str, request: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Calls a control plane operation, and retries while it exceeds the account's call rate."""
+    while True:
+        try:
+            return await kinesis.call(operation, request)
+        except ServiceError as error:
+            # A quota that waiting cannot free has the same error code, so check the message.
+            if not error.message.startswith(f"Rate exceeded for {operation}"):
+                raise
         await asyncio.sleep(0.05)
