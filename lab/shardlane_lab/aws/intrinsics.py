@@ -6,7 +6,7 @@ import re
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardlane_cli.lint.template import format_parameter
 from shardlane_lab.aws.assembly import Stack
@@ -60,6 +60,15 @@ MAPPING = "AWS::Lambda::EventSourceMapping"
 FUNCTION = "AWS::Lambda::Function"
 NESTED_STACK = "AWS::CloudFormation::Stack"
 _VARIABLE = re.compile(r"\$\{(!?)([^}]+)\}")
+_DYNAMIC_REFERENCE = re.compile(r"\{\{resolve:(ssm|ssm-secure|secretsmanager):([^{}]+)\}\}")
+_SSM_VERSION = re.compile(r":[^:/]*$")
+
+
+class Reference(NamedTuple):
+    """A reference to the value of an SSM parameter or a secret."""
+
+    type: str
+    name: str
 
 
 class Resolver:
@@ -77,13 +86,17 @@ class Resolver:
         self.region = region
         self.account = account
         self._stacks = stacks
+        self.unknown_references: list[Reference] = []
+        """One entry for each use of a reference that has no local value."""
         self._exports: dict[str, tuple[Stack, Any]] = {}
-        for stack in stacks:
-            for output in stack.template.get("Outputs", {}).values():
-                with suppress(TemplateError):  # Only an import of this value has to fail.
-                    if "Export" in output:
-                        name = self.resolve(stack, output["Export"]["Name"])
-                        self._exports[name] = stack, output["Value"]
+        self._ssm_parameters: dict[str, tuple[Stack, str]] = {}
+        """The stack and logical ID of each SSM parameter of the app, by ARN."""
+        self._reading_arns: set[str] = set()
+        """The SSM parameters whose values are being resolved, to detect a circular reference."""
+        for _ in range(2):  # A name can contain the value of another parameter or export.
+            self._ssm_parameters = self._find_ssm_parameters()
+            self._exports = self._find_exports()
+        self.unknown_references.clear()
 
     def of(
         self, *types: str, wanted: Callable[[Stack, Properties], bool] = lambda *_: True
@@ -174,6 +187,25 @@ class Resolver:
                 )
         return (self.resolve(stack, value) if _is_intrinsic(value) else value) or {}
 
+    def _find_exports(self) -> dict[str, tuple[Stack, Any]]:
+        exports = {}
+        for stack in self._stacks:
+            for output in stack.template.get("Outputs", {}).values():
+                with suppress(TemplateError):  # Only an import of this value has to fail.
+                    if "Export" in output:
+                        name = self.resolve(stack, output["Export"]["Name"])
+                        exports[name] = stack, output["Value"]
+        return exports
+
+    def _find_ssm_parameters(self) -> dict[str, tuple[Stack, str]]:
+        parameters: dict[str, tuple[Stack, str]] = {}
+        for stack in self._stacks:
+            for logical_id, resource in stack.resources.items():
+                with suppress(TemplateError):
+                    if resource["Type"] == SSM_PARAMETER and self.exists(stack, logical_id):
+                        parameters.setdefault(self.arn(stack, logical_id), (stack, logical_id))
+        return parameters
+
     def _get_resource(self, stack: Stack, logical_id: str) -> tuple[str, Mapping[str, Any]]:
         resource = stack.resources.get(logical_id)
         if resource is None:
@@ -185,11 +217,41 @@ class Resolver:
             items = [self._resolve(stack, item) for item in value]
             return [item for item in items if item is not _NO_VALUE]
         if not isinstance(value, Mapping):
-            return value
+            return self._replace_references(value)
         if _is_intrinsic(value):
-            return self._call(stack, *next(iter(value.items())))
+            return self._replace_references(self._call(stack, *next(iter(value.items()))))
         resolved = {key: self._resolve(stack, item) for key, item in value.items()}
         return {key: item for key, item in resolved.items() if item is not _NO_VALUE}
+
+    def _replace_references(self, value: Any) -> Any:
+        """Replaces each ``{{resolve:…}}`` reference in a string that has a local value."""
+
+        def replace(match: re.Match[str]) -> str:
+            service, key = match.groups()
+            if service != "secretsmanager":
+                return self._read_ssm_parameter(key, default=match[0])
+            self.unknown_references.append(Reference(SECRET, match[0]))
+            return match[0]
+
+        return _DYNAMIC_REFERENCE.sub(replace, value) if isinstance(value, str) else value
+
+    def _read_ssm_parameter(self, key: str, default: str) -> str:
+        """Returns the value of the app's SSM parameter with this name or ARN, whatever version the
+        key selects. An unknown value is not an error, because a local run may never use it."""
+        arn = name = _SSM_VERSION.sub("", key)
+        if not name.startswith("arn:"):
+            arn = f"arn:aws:ssm:{self.region}:{self.account}:parameter/{name.removeprefix('/')}"
+        if arn in self._ssm_parameters and arn not in self._reading_arns:
+            self._reading_arns.add(arn)
+            try:
+                with suppress(TemplateError):
+                    value = self._get_att(*self._ssm_parameters[arn], "Value")
+                    if value is not None:
+                        return format_parameter(value)
+            finally:
+                self._reading_arns.remove(arn)
+        self.unknown_references.append(Reference(SSM_PARAMETER, name))
+        return default
 
     def _call(self, stack: Stack, name: str, argument: Any) -> Any:
         match name:
@@ -256,7 +318,8 @@ class Resolver:
         return self.arn(stack, name) if kind in _REF_IS_ARN else self.name(stack, name)
 
     def _resolve_parameter(self, stack: Stack, name: str) -> Any:
-        """Returns the value that the parent stack passes, or else the default."""
+        """Returns the value that the parent stack passes, or else the default. For an SSM value
+        type, that is the name of the SSM parameter to read."""
         declaration, value = stack.template["Parameters"][name], None
         if stack.parent is not None:
             parent, logical_id = stack.parent
@@ -264,6 +327,9 @@ class Resolver:
             value = self.resolve(parent, properties.get("Parameters", {}).get(name))
         if value is None and (value := declaration.get("Default")) is None:
             raise TemplateError(f"the parameter {name!r} has no default")
+        if declaration.get("Type", "").startswith("AWS::SSM::Parameter::Value"):
+            key = str(self.resolve(stack, value))
+            value = self._read_ssm_parameter(key, default=key)
         if "List" in declaration.get("Type", "") and isinstance(value, str):
             return [item.strip() for item in value.split(",")]
         return value

@@ -4,6 +4,7 @@ deploy."""
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from shardlane_lab.aws.intrinsics import (
     SECRET_ATTACHMENT,
     SSM_PARAMETER,
     Properties,
+    Reference,
     Resolver,
     function_name_of,
 )
@@ -84,7 +86,7 @@ class ResourceSpec:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Skipped:
-    """A resource that cannot run locally."""
+    """A resource that cannot run locally, or a parameter or secret whose value is not known."""
 
     where: str
     """The resource's stack name and logical ID."""
@@ -227,7 +229,7 @@ def read_supported(
             schedule for rule in rules for schedule in rule if schedule.function in names
         ),
         others=tuple(moto_resources),
-        skipped=tuple(app.skipped),
+        skipped=(*app.skipped, *app.unknown_references()),
         unsupported_types=tuple(sorted(set(app.unsupported_types()))),
         stream_writers=tuple(app.stream_writers()),
     )
@@ -242,6 +244,8 @@ class _App:
 
     def __init__(self, folder: Path, region: str, account: str) -> None:
         self.skipped: list[Skipped] = []
+        self.variables_of: dict[Reference, list[str]] = defaultdict(list)
+        """The names of the functions' variables that contain each unknown reference."""
         self.stacks = with_nested(read_stacks(folder), self._skip_stack)
         self.resolver = Resolver(self.stacks, region, account)
 
@@ -263,6 +267,21 @@ class _App:
         self, stack: Stack, logical_id: str, only: Sequence[str] | None = None
     ) -> dict[str, Any]:
         return typed(self.resolver.properties(stack, logical_id, only))
+
+    def unknown_references(self) -> Iterator[Skipped]:
+        """Yields each parameter or secret without a local value that the resources read so far
+        refer to."""
+        for reference in dict.fromkeys(self.resolver.unknown_references):
+            kind = "SSM parameter" if reference.type == SSM_PARAMETER else "reference"
+            options = _format_env_options(self.variables_of[reference])
+            remedy = (
+                f"Pass {options}" if options else "If a function needs it, pass --env NAME=VALUE"
+            )
+            yield Skipped(
+                where=f"the {kind} {reference.name}",
+                type=reference.type,
+                reason=f"the value is not known locally. {remedy} to `invoke` or `up`",
+            )
 
     def unsupported_types(self) -> Iterator[str]:
         for *_, kind in self._iter_resources():
@@ -367,11 +386,14 @@ def _read_function(
     ):
         raise _NotSupported(_ONLY_PYTHON)
     properties = app.properties(stack, logical_id, _FUNCTION_PROPERTIES)
-    variables = _resolve_variables(resolver, stack, raw_properties.get("Environment"), overrides)
+    variables = _resolve_variables(app, stack, raw_properties.get("Environment"), overrides)
+    needed_count = len(resolver.unknown_references)
     layers = list(_resolve_layers(app, stack, raw_properties.get("Layers", [])))
     role_arn = None
     with suppress(TemplateError):  # Permissions are not enforced, so any role will do.
         role_arn = resolver.resolve(stack, raw_properties.get("Role"))
+    # A missing layer has its own warning, and --env can replace neither a layer nor a role.
+    del resolver.unknown_references[needed_count:]
     try:
         return FunctionConfig(
             name=resolver.name(stack, logical_id),
@@ -394,22 +416,35 @@ def _read_function(
 
 
 def _resolve_variables(
-    resolver: Resolver, stack: Stack, environment: Any, overrides: Mapping[str, str]
+    app: _App, stack: Stack, environment: Any, overrides: Mapping[str, str]
 ) -> dict[str, str]:
     """Resolves a function's variables. The error names every variable that has no local value."""
+    resolver = app.resolver
     definitions = resolver.entries(stack, resolver.entries(stack, environment).get("Variables"))
     variables, errors = {}, {}
-    for name, value in {**definitions, **overrides}.items():
+    for name, value in definitions.items():
+        if name in overrides:
+            continue
+        earlier_count = len(resolver.unknown_references)
         try:
             if (local_value := resolver.resolve(stack, value)) is not None:
                 variables[name] = str(local_value)
         except TemplateError as error:
             errors[name] = f"{error} (in the variable {name})"
+        for reference in resolver.unknown_references[earlier_count:]:
+            app.variables_of[reference].append(name)
     if errors:
-        options = [f"--env {name}=VALUE" for name in errors if not can_redirect_requests(name)]
-        remedy = f". Pass {' '.join(options)} to `invoke` or `up`" if options else ""
+        options = _format_env_options(errors)
+        remedy = f". Pass {options} to `invoke` or `up`" if options else ""
         raise TemplateError("; ".join(errors.values()) + remedy)
-    return variables
+    return {**variables, **overrides}
+
+
+def _format_env_options(names: Iterable[str]) -> str:
+    """Returns the ``--env`` options for those of the variables that the option can set."""
+    return " ".join(
+        f"--env {name}=VALUE" for name in dict.fromkeys(names) if not can_redirect_requests(name)
+    )
 
 
 def _resolve_layers(app: _App, stack: Stack, references: Any) -> Iterator[Path | str]:
