@@ -143,10 +143,19 @@ format: setup ## Format the code, apply lint fixes and regenerate the reference 
 docs: setup ## Serve the documentation site on http://127.0.0.1:8000
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve
 
-lock: setup ## Update the pinned dependencies of the project, the test clients and the emulator
+LAYER := layers/dependencies/requirements
+UPGRADE :=
+# The layer takes the project's versions, so that the tests run with the packages that are deployed.
+lock: setup ## Pin the dependencies; UPGRADE="NAME …" also upgrades packages of the project and its layer
+	@for package in $(UPGRADE:%='%'); do \
+	  grep -qi "^$$(echo "$${package%%[<=>~!]*}" | tr _ -)==" requirements-dev.txt $(LAYER).txt || \
+	  { echo "error: neither requirements-dev.txt nor $(LAYER).txt pins $$package" >&2; exit 1; }; done
 	@$(BIN)/uv pip compile --universal --quiet --group dev --extra lab --extra prometheus \
-	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane \
+	  pyproject.toml lab/pyproject.toml --no-emit-package shardlane $(UPGRADE:%=--upgrade-package '%') \
 	  --custom-compile-command "make lock" --output-file requirements-dev.txt
+	@$(BIN)/uv pip compile --quiet --generate-hashes --no-annotate --python-version 3.13 \
+	  --python-platform x86_64-manylinux2014 $(LAYER).in --constraints requirements-dev.txt \
+	  $(UPGRADE:%=--upgrade-package '%') --custom-compile-command "make lock" --output-file $(LAYER).txt
 	@$(BIN)/uv pip compile --universal --quiet $(CLIENTS).in \
 	  --custom-compile-command "make lock" --output-file $(CLIENTS).txt
 	@printf '%s\n' ministack==1.5.33 boto3 | $(BIN)/uv pip compile --universal --quiet --no-annotate - \

@@ -1,16 +1,22 @@
 """``make setup`` and ``make test`` on other machines. Scripts stand in for the slow programs."""
 
+import itertools
 import os
+import re
+import shlex
 import shutil
 import stat
 import subprocess
 import sys
 import venv
+from pathlib import Path
 
 import pytest
 
 from tests.e2e.docs.blocks import ROOT
+from tests.stacks.package_index import write_wheel
 from tests.support.binaries import write_files
+from tests.support.full_setup import require_path
 from tools import check_machine, install
 
 # Like venv, this keeps an existing interpreter unless it receives --clear.
@@ -23,6 +29,7 @@ case "$*" in
   *) echo "{name} $*" >> calls; [ -z "$FAILS" ] || ! echo "$*" | grep -q -e "$FAILS" ;;
 esac
 """
+MAKEFILE = ROOT / "Makefile"
 INPUTS = [
     "requirements.txt",
     "requirements-dev.txt",
@@ -45,7 +52,7 @@ class Clone:
         for name in INPUTS:
             (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / name).touch()
-        shutil.copy(ROOT / "Makefile", self.folder)
+        shutil.copy(MAKEFILE, self.folder)
         for name in ("python3", "other"):
             add_program(self._programs, name, PYTHON.format(name=name))
 
@@ -101,12 +108,49 @@ def test_make_test_fails_if_pytest_does(clone):
 
 def test_make_lock_writes_the_lock_and_leaves_the_short_requirements_alone(clone):
     assert clone.make("setup")
-    (clone.folder / "tools").mkdir()
+    for folder in ("tools", "layers/dependencies"):
+        (clone.folder / folder).mkdir()
     uv = '#!/bin/sh\nfor output; do :; done\necho boto3==1 > "$output"\n'
     add_program(clone.folder / ".venv/bin", "uv", uv)
     assert clone.make("lock")
     assert (clone.folder / "requirements-dev.txt").read_text() == "boto3==1\n"
     assert (clone.folder / "requirements.txt").read_text() == ""
+
+
+def test_make_lock_upgrades_only_a_named_package_in_the_project_and_the_layer(clone, capfd):
+    """The real uv resolves a folder of wheels."""
+    uv = require_path(Path(sys.executable).with_name("uv"))
+    wheels = clone.folder / "wheels"
+    for name, version in itertools.product(("aws-lambda-powertools", "boto3"), "123"):
+        write_wheel(wheels, name, version)
+    write_wheel(wheels, "ministack", re.search(r"ministack==(\S+)", MAKEFILE.read_text("utf-8"))[1])
+    pins = ("requirements-dev.txt", "layers/dependencies/requirements.txt")
+    project = '[project]\nname = "{}"\nversion = "1"\ndependencies = {}\n'
+    extras = "[project.optional-dependencies]\nlab = []\nprometheus = []\n"
+    files = {
+        "pyproject.toml": project.format("a", '["aws-lambda-powertools"]')
+        + f'{extras}[dependency-groups]\ndev = ["boto3"]\n',
+        "lab/pyproject.toml": project.format("b", "[]"),
+        "layers/dependencies/requirements.in": (ROOT / pins[1]).with_suffix(".in").read_text(),
+        "tests/lab/kinesis/contract/requirements-clients.in": "boto3\n",
+        "tools/emulator_requirements.txt": "",
+        pins[0]: "aws-lambda-powertools==1\nboto3==1\n",
+        pins[1]: "aws-lambda-powertools==2\n",
+    }
+    write_files(clone.folder, {name: text.encode() for name, text in files.items()})
+    assert clone.make("setup")
+    options = f"--no-index --no-cache --find-links wheels --python {shlex.quote(sys.executable)}"
+    add_program(clone.folder / ".venv/bin", "uv", f'#!/bin/sh\n{shlex.quote(uv)} "$@" {options}\n')
+
+    def versions_after(*arguments):
+        assert clone.make("lock", *arguments)
+        return [re.findall(r"(?m)^\S+==(\d)", (clone.folder / name).read_text()) for name in pins]
+
+    assert versions_after() == [["1", "1"], ["1"]]
+    assert versions_after("UPGRADE=aws_lambda_powertools<3") == [["2", "1"], ["2"]]
+    assert versions_after("UPGRADE=aws-lambda-powertools boto3") == [["3", "3"], ["3"]]
+    assert not clone.make("lock", "UPGRADE=powertools")
+    assert "pins powertools\n" in capfd.readouterr().err
 
 
 def test_make_requires_the_full_setup_of_the_tests(clone):
