@@ -19,6 +19,8 @@ from .pause_checks import top_level_stack
 WIDTH = 24
 GRAPH_WIDTH = WIDTH // 3
 ALARMS_PER_LINE = 4
+MAX_PANEL_ALARMS = 100
+"""CloudWatch's limit for one alarm status widget."""
 MAPPING_COUNTS = {
     "FailedInvokeEventCount": "in failed invocations",
     "OnFailureDestinationDeliveredEventCount": "sent to the on-failure destination",
@@ -55,11 +57,12 @@ class SectionedDashboard(Construct):
             for name, alarm in group.by_name.items()
             if cast(cloudwatch.CfnAlarm, alarm.node.default_child).cfn_options.condition is None
         ]
-        if panel_alarms:
-            height = 2 + len(panel_alarms) // ALARMS_PER_LINE
+        for start in range(0, len(panel_alarms), MAX_PANEL_ALARMS):
+            shown = panel_alarms[start : start + MAX_PANEL_ALARMS]
+            height = 2 + len(shown) // ALARMS_PER_LINE
             self.dashboard.add_widgets(
                 cloudwatch.AlarmStatusWidget(
-                    title="Alarms", alarms=panel_alarms, width=WIDTH, height=height
+                    title="Alarms", alarms=shown, width=WIDTH, height=height
                 )
             )
 

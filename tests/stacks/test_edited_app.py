@@ -154,3 +154,14 @@ def test_the_printed_alarm_notifies_the_stages_topic(edited, email):
     assert len(topics) == bool(email)
     (line,) = graphs_of(app)["Billing p99 (ms)"]
     assert (line.metric.name, line.metric.stat) == ("Duration", "p99")
+
+
+@pytest.mark.parametrize("count", [5, 15])
+def test_every_alarm_is_in_a_panel_that_cloudwatch_accepts(edited, count):
+    lines = (BILLING.replace('"Billing', f'"Billing{n}') for n in range(count))
+    lines = (re.sub(r'"billing"(?=[])])', f'"billing{n}"', text) for n, text in enumerate(lines))
+    app = edited(edited_stack("".join(lines)))
+    panels = [widget.alarm_names for widget in read_dashboard(app.folder).widgets]
+    alarms = [alarm.properties["AlarmName"] for alarm in app.of_type("AWS::CloudWatch::Alarm")]
+    assert sorted(name for panel in panels for name in panel) == sorted(alarms)
+    assert len(alarms) > max(map(len, panels)) == 100
