@@ -171,6 +171,12 @@ def read_stacks(folder: Path) -> tuple[Stack, ...]:
     return tuple(stacks)
 
 
+def has_stacks(folder: Path) -> bool:
+    """Returns whether the assembly has a stack outside its stages."""
+    artifacts = _read(folder / "manifest.json").get("artifacts", {}).values()
+    return any(artifact.get("type") == "aws:cloudformation:stack" for artifact in artifacts)
+
+
 def stage_folders(folder: Path) -> list[Path]:
     """Returns the cloud assembly of each ``Stage``, whose stacks ``read_stacks`` omits."""
     return [

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from shardlane_cli.common.text import printable, quote_for_shell
 from shardlane_lab.aws.assembly import missing_lookups, stage_folders, synthesis_warnings
+from shardlane_lab.aws.cdk_stages import all_stage_folders
 from shardlane_lab.aws.edited_sources import edited_source
 from shardlane_lab.aws.intrinsics import FUNCTION, MAPPING
 from shardlane_lab.aws.local_python import local_platform, local_runtime, unloadable_modules
@@ -34,9 +35,10 @@ def report(functions: Sequence[FunctionConfig], reused: Path | None, context: Co
         _warn(_describe_placeholders(ASSEMBLY))
     else:
         _warn(_describe_stale_assembly(functions, reused))
-    _warn(_describe_undeployable_builds(reused or ASSEMBLY, context))
-    for warning_id in ("shardlane:excluded-requirements", "shardlane:function-size"):
-        _warn(synthesis_warnings(reused or ASSEMBLY, warning_id))
+    for assembly in (reused or ASSEMBLY, *all_stage_folders(reused or ASSEMBLY)):
+        _warn(_describe_undeployable_builds(assembly, context))
+        for warning_id in ("shardlane:excluded-requirements", "shardlane:function-size"):
+            _warn(synthesis_warnings(assembly, warning_id))
     for function in functions:
         _warn(
             _describe_missing_layers(function)
