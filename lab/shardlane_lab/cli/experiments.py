@@ -54,6 +54,9 @@ def add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> No
     add_calibration(parser.add_argument_group("options for --target simulated"))
     aws = parser.add_argument_group("options for --target aws")
     aws.add_argument("--stage", default="dev", help="stage of the deployed stack")
+    aws.add_argument(
+        "--stack", metavar="NAME", help="name of the deployed stack, if it is not shardlane-STAGE"
+    )
     aws.add_argument("--region", help="AWS Region (default: from the environment or profile)")
     aws.add_argument("--profile", help="AWS profile to use")
     aws.add_argument(
@@ -186,7 +189,7 @@ def _prepare_aws_run(
     from shardlane_lab.predict.prices import read_prices, run_cost
 
     clients, in_region = Clients(args), args.load == "region"
-    outputs = stack_outputs(clients, args.stage)
+    outputs = stack_outputs(clients, args.stage, args.stack)
     for experiment in experiments.values():
         check_fits(experiment, clients, outputs, in_region=in_region)
     for name in left_behind(clients, outputs):

@@ -16,7 +16,9 @@ def report_ignored_options(args: argparse.Namespace) -> None:
 
     Raise ``LabError`` instead if ignoring the option would send load to the wrong stage.
     """
-    if args.command == "run" and args.target == "aws":
+    if args.command == "run" and args.target == "aws" and args.stack is not None:
+        _warn_of_unused_app(args, f"--target aws measures the stack {args.stack} as deployed")
+    elif args.command == "run" and args.target == "aws":
         _check_stage(args)
         _warn_of_unused_app(args, f"--target aws measures the stage {args.stage} as deployed")
     elif args.command == "run" and args.target == "simulated":

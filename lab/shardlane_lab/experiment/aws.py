@@ -51,12 +51,35 @@ OUTPUTS = (
 )
 
 
-def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
-    """Returns the CloudFormation outputs of the stack ``shardlane-<stage>``.
+def stack_outputs(clients: Clients, stage: str, stack_name: str | None = None) -> dict[str, str]:
+    """Returns the CloudFormation outputs of the stack ``stack_name``, or else of the stage.
+
+    Raises ``LabError`` with the name of a missing stack or output.
+    """
+    if stack_name is None:
+        stacks = _find_stacks_of_stage(clients, stage)
+    elif not (stacks := existing_stacks(clients, stack_name)):
+        raise LabError(
+            f"stack {stack_name} does not exist in this account and Region; check --stack, "
+            "--region and --profile"
+        )
+    outputs = outputs_of(stacks.values())
+    if missing := ", ".join(key for key in OUTPUTS if key not in outputs):
+        stack_states = " and ".join(
+            f"{name} ({stack['StackStatus']})" for name, stack in stacks.items()
+        )
+        raise LabError(
+            f"outputs are missing from {stack_states}: {missing}; deploy the app again, with both "
+            "measuring functions and both stream consumers"
+        )
+    return outputs
+
+
+def _find_stacks_of_stage(clients: Clients, stage: str) -> dict[str, Any]:
+    """Returns the description of the stack ``shardlane-<stage>``. Raises ``LabError``.
 
     If that stack does not exist, this reads ``shardlane-<stage>-stream`` and
     ``shardlane-<stage>-consumers``, which the CDK app's older ``four-stacks`` layout creates.
-    Raises ``LabError`` with the name of a missing stack or output.
     """
     name = f"shardlane-{stage}"
     stacks = existing_stacks(clients, name) or existing_stacks(
@@ -71,18 +94,10 @@ def stack_outputs(clients: Clients, stage: str) -> dict[str, str]:
         raise LabError(
             f"stack {name} does not exist in this account and Region; deploy it with "
             f"`npx aws-cdk@latest deploy -c stage={quote_for_shell(stage)}` "
-            "or choose another --stage"
+            "or choose another --stage. If you renamed the stack or put it in a CDK Stage, pass "
+            "its name with --stack."
         )
-    outputs = outputs_of(stacks.values())
-    if missing := ", ".join(key for key in OUTPUTS if key not in outputs):
-        stack_states = " and ".join(
-            f"{name} ({stack['StackStatus']})" for name, stack in stacks.items()
-        )
-        raise LabError(
-            f"outputs are missing from {stack_states}: {missing}; deploy the app again, with both "
-            "measuring functions and both stream consumers"
-        )
-    return outputs
+    return stacks
 
 
 def left_behind(clients: Clients, outputs: Mapping[str, str]) -> list[str]:

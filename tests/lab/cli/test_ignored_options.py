@@ -109,3 +109,10 @@ def test_the_other_commands_reject_the_options(lab, capsys, command, option):
     with pytest.raises(SystemExit):
         lab(f"{command} {option}")
     assert f"unrecognized arguments: {option}" in capsys.readouterr().err
+
+
+def test_a_run_on_aws_asks_only_for_the_named_stack(lab, requests):
+    _, output = lab(f"{ON_AWS} --stack acme-orders -c stage=prod")
+    assert requests == [{"StackName": "acme-orders"}]
+    assert "measures the stack acme-orders as deployed" in output.err
+    assert "stack acme-orders does not exist" in output.err

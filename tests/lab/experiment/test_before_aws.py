@@ -202,6 +202,19 @@ def test_the_stacks_of_the_four_stack_app_are_found():
     assert stack_outputs(Account(describe_stacks=describe), "dev") == DEPLOYED
 
 
+def test_a_renamed_stack_is_found_by_its_name():
+    outputs = [{"OutputKey": name, "OutputValue": value} for name, value in DEPLOYED.items()]
+
+    def describe(**request):
+        if request["StackName"] != "acme":
+            raise refused("ValidationError", "The stack does not exist")
+        return {"Stacks": [{"StackStatus": "CREATE_COMPLETE", "Outputs": outputs}]}
+
+    with pytest.raises(LabError, match=r"If you renamed the stack .* with --stack"):
+        stack_outputs(Account(describe_stacks=describe), "dev")
+    assert stack_outputs(Account(describe_stacks=describe), "dev", "acme") == DEPLOYED
+
+
 @pytest.mark.parametrize("becomes_active", [True, False])
 def test_at_most_five_stream_consumers_are_creating(becomes_active):
     checks_left, deregistered = {}, []
