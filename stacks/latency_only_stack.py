@@ -6,7 +6,7 @@ Add your own consumers to ``order_latency_stack.py``. Here, they would process e
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import cast
+from typing import Any, cast
 
 from aws_cdk import Annotations, Aws, CfnResource, CfnRule, Fn, Stack
 from aws_cdk import aws_kms as kms
@@ -31,8 +31,11 @@ _ACCEPTED_FINDINGS = {
 class LatencyOnlyStack(Stack):
     """Compares polling with enhanced fan-out on the records of an existing stream."""
 
-    def __init__(self, scope: Construct, construct_id: str, *, stage: StageConfig) -> None:
-        super().__init__(scope, construct_id, description=f"shardlane: the {stage.name} stage")
+    def __init__(
+        self, scope: Construct, construct_id: str, *, stage: StageConfig, **options: Any
+    ) -> None:
+        super().__init__(scope, construct_id, **stage.stack_arguments(options))
+        stage.prepare_cdk_stage(self)
         # Use the key only to read the stream, because its policy may allow no other service.
         key_arn = stage.settings.key_arn
         key = kms.Key.from_key_arn(self, "StreamKey", key_arn) if key_arn else None

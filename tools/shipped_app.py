@@ -16,7 +16,7 @@ COPIED = ("shardlane_cdk.py", "stacks", "functions/load", "functions/verificatio
 The app looks for ``cdk.json`` relative to the real path of its code. With symbolic links, it would
 find the repository's ``cdk.json``, which the user may have edited.
 """
-OMITTED = ("app.py", "cdk.json", "cdk.out", "functions", "out", "__pycache__")
+OMITTED = ("app.py", "cdk.json", "cdk.context.json", "cdk.out", "functions", "out", "__pycache__")
 
 
 def copy_shipped_app(folder: Path) -> Path:

@@ -1,6 +1,7 @@
 """The CDK app. ``npx aws-cdk@latest deploy`` runs this file."""
 
 from pathlib import Path
+from typing import Any
 
 from stacks import startup
 
@@ -20,12 +21,15 @@ from stacks.stage import select_stage
 def build(app: App, sources: Path = ROOT) -> None:
     """Adds the stage that ``-c stage=NAME`` selects from ``cdk.json``. The tests also call this."""
     stage = select_stage(app, sources)
-    if stage.settings.layout == "four-stacks":
+    options: dict[str, Any] = {}
+    # Add stack arguments, such as env, here: docs/getting-started/deploy.md#stack-arguments
+
+    if stage.settings.layout == "four-stacks":  # This former layout ignores the options.
         stack = compat.add_four_stacks(app, stage)
     elif stage.settings.layout == "latency-only":
-        stack = LatencyOnlyStack(app, stage.prefix, stage=stage)
+        stack = LatencyOnlyStack(app, stage.prefix, stage=stage, **options)
     else:
-        stack = OrderLatencyStack(app, stage.prefix, stage=stage)
+        stack = OrderLatencyStack(app, stage.prefix, stage=stage, **options)
     stage.warn_of_unused_context(stack)
     stage.add_tags(app)
     acknowledge(app)
