@@ -1,12 +1,23 @@
 """The cdk-nag findings that the app accepts, besides those of the constructs. A test checks that
-the AwsSolutions and Serverless packs report no others."""
+the AwsSolutions and Serverless packs report no others.
+
+Each finding is accepted only where its reason is true, so your own resources keep theirs.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from aws_cdk import Acknowledgment, App, Validations
+from aws_cdk import aws_lambda as lambda_
+from constructs import IConstruct
+
+from stacks.constructs import KeyedConsumer
+from stacks.constructs.function import ConsumerFunction
+from stacks.constructs.redrive_schedule import RedriveSchedule
 
 PINNED_RUNTIME = "The runtime is pinned and is upgraded deliberately, together with the tests."
-EVERYWHERE = {
+REASONS = {
     "AwsSolutions::AwsSolutions-L1": PINNED_RUNTIME,
     "Serverless::Serverless-LambdaLatestVersion": PINNED_RUNTIME,
     "Serverless::Serverless-LambdaDLQ": (
@@ -14,11 +25,10 @@ EVERYWHERE = {
         "has an on-failure destination, and the load function is invoked manually."
     ),
     "Serverless::Serverless-LambdaAsyncFailureDestination": (
-        "Only the redrive schedule invokes asynchronously, and its next run repeats failed work."
+        "Only a redrive schedule invokes asynchronously, and its next run repeats failed work."
     ),
     "Serverless::Serverless-LambdaTracing": (
-        "Tracing would add to the latency that the functions measure. Their logs contain the "
-        "timestamps of every record."
+        "The function is part of a latency measurement, and tracing would add to that latency."
     ),
     "AwsSolutions::AwsSolutions-S1": (
         "Access logs would require another bucket. Use CloudTrail data events to audit reads."
@@ -37,6 +47,9 @@ EVERYWHERE = {
     ),
 }
 """The reason for accepting each rule's findings. An ID must start with the rule pack's name."""
+EVERYWHERE = dict(REASONS)
+"""``acknowledge`` accepts a rule for the whole app only if you add or change its entry here."""
+ASYNC_RULES = ("LambdaDLQ", "LambdaAsyncFailureDestination")
 
 
 FROM_ECR = Acknowledgment(
@@ -46,6 +59,45 @@ FROM_ECR = Acknowledgment(
 """The finding that is accepted only for the role that pulls the worker's image."""
 
 
+def accept(scope: IConstruct, *names: str) -> None:
+    """Accepts the findings of the named rules, such as ``S1``, for ``scope`` and its children."""
+    rules = {rule.rpartition("-")[2]: rule for rule in REASONS}
+    for name in names:
+        rule = rules[name]
+        Validations.of(scope).acknowledge(Acknowledgment(id=rule, reason=REASONS[rule]))
+
+
 def acknowledge(app: App) -> None:
-    rules = [Acknowledgment(id=rule, reason=reason) for rule, reason in EVERYWHERE.items()]
-    Validations.of(app).acknowledge(*rules)
+    """Accepts the findings whose reason is also true for the consumers that you add.
+
+    The app's other findings are accepted where their resources are created.
+    """
+    constructs = app.node.find_all()
+    triggered = _arns_with_other_triggers(constructs)
+    for construct in constructs:
+        if isinstance(construct, ConsumerFunction):
+            accept(construct.function, "L1", "LambdaLatestVersion")
+        elif isinstance(construct, RedriveSchedule):
+            accept(construct, "EventBusDLQ")
+        elif isinstance(construct, KeyedConsumer):
+            function = construct.function  # A subclass can use this name for something else.
+            if isinstance(function, lambda_.Function) and function.function_arn not in triggered:
+                accept(function, *ASYNC_RULES)
+    for rule, reason in EVERYWHERE.items():
+        if reason != REASONS.get(rule):
+            Validations.of(app).acknowledge(Acknowledgment(id=rule, reason=reason))
+
+
+def _arns_with_other_triggers(constructs: Sequence[IConstruct]) -> set[str]:
+    """Returns the functions and aliases that a service such as SNS or S3 may also invoke."""
+    arns = {
+        construct.function_name
+        for construct in constructs
+        if isinstance(construct, lambda_.CfnPermission)
+        and not isinstance(construct.node.scope, RedriveSchedule)
+    }
+    return arns | {
+        construct.version.lambda_.function_arn
+        for construct in constructs
+        if isinstance(construct, lambda_.Alias) and construct.function_arn in arns
+    }

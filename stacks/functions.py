@@ -12,6 +12,7 @@ from aws_cdk import aws_kinesis as kinesis
 from aws_cdk import aws_lambda as lambda_
 from pydantic import ValidationError
 
+from stacks.acknowledged import ASYNC_RULES, accept
 from stacks.constructs import AlarmProps, KeyedConsumer, MappingProps, Policy
 from stacks.constructs.function import RESERVED_ARGUMENTS, ConsumerFunction, reject_reserved
 from stacks.errors import SettingsError
@@ -92,6 +93,7 @@ def add_latency_consumer(
             "MALLOC_ARENA_MAX": "1",
         },
     )
+    accept(function, "LambdaTracing")
     consumer = LatencyConsumer(
         stack,
         f"{name}Consumer",
@@ -127,6 +129,7 @@ def add_load_function(
         timeout_s=LOAD_TIMEOUT_S,
         environment={"STREAM_NAME": stream.stream_name},
     )
+    accept(load, "LambdaTracing", *ASYNC_RULES)
     stream.grant(load.function, "kinesis:PutRecord")
     if shared.key is not None:
         shared.key.grant(load.function, "kms:GenerateDataKey")

@@ -10,6 +10,7 @@ from aws_cdk import aws_lambda as lambda_
 from aws_cdk import aws_s3 as s3
 from aws_cdk import aws_sqs as sqs
 
+from stacks.acknowledged import accept
 from stacks.constructs import (
     AlarmProps,
     AlarmTopic,
@@ -66,6 +67,7 @@ class SharedResources:
         if settings.on_failure == "bucket":
             days = settings.on_failure_bucket_days
             bucket = OnFailureBucket(stack, "OnFailureBatches", retention_days=days, key=self.key)
+            accept(bucket, "S1")
             CfnOutput(stack, "OnFailureBucketName", value=bucket.bucket_name)
             return bucket
         queue = OnFailureQueue(
@@ -92,6 +94,7 @@ class SharedResources:
         settings, topic = self.stage.settings, None
         if settings.alarm_email is not None:
             topic = AlarmTopic(stack, topic_id, email=settings.alarm_email, key=self.key)
+            accept(topic.node.find_child(settings.alarm_email), "SNSRedrivePolicy")
             CfnOutput(stack, "AlarmTopicArn", value=topic.topic_arn)
         else:
             notes = Annotations.of(stack)
@@ -119,7 +122,10 @@ class SharedResources:
             existing_table=table,
             with_bucket=bucket,
         )
+        if not retain:
+            accept(lot.table, "DDB3")
         CfnOutput(stack, f"{prefix}ParkingTableName", value=lot.table.table_name)
         if lot.bucket is not None:
+            accept(lot.bucket, "S1")
             CfnOutput(stack, f"{prefix}ParkingBucketName", value=lot.bucket.bucket_name)
         return lot

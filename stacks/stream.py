@@ -10,6 +10,7 @@ from aws_cdk import aws_kinesis as kinesis
 from aws_cdk import aws_kms as kms
 from constructs import Construct
 
+from stacks.acknowledged import accept
 from stacks.errors import OmittedConsumerError
 from stacks.settings import REPLACED_STREAM_NOTE, StageSettings
 
@@ -85,6 +86,8 @@ class OrderStream(Construct):
             encryption_key=key,
             removal_policy=removal,
         )
+        if key is not None:
+            accept(stream, "KDS3")
         resource = cast(kinesis.CfnStream, stream.node.default_child)
         resource.max_record_size_in_kib = settings.max_record_kib
         resource.warm_throughput_mi_bps = settings.warm_throughput_mibps

@@ -15,7 +15,7 @@ from aws_cdk import aws_iam as iam
 from aws_cdk import aws_logs as logs
 from constructs import Construct
 
-from stacks.acknowledged import FROM_ECR
+from stacks.acknowledged import FROM_ECR, accept
 from stacks.constructs import LotPart
 from stacks.constructs.acknowledgments import acknowledge_wildcard
 from stacks.constructs.function import retain_days
@@ -71,6 +71,8 @@ class Worker(Construct):
         self._part = part
         self._removal = removal
         self._leases = self._add_lease_table()
+        if removal is RemovalPolicy.DESTROY:
+            accept(self._leases, "DDB3")
         task = self._add_task_definition(sources)
         self._grant(task.task_role)
         if task.execution_role is not None:
