@@ -45,6 +45,8 @@ def exit_on_error() -> Iterator[None]:
     except RuntimeError as error:
         # Recognize a validation error by its text, because CDK errors have no types in Python.
         _, heading, problems = str(error).partition("Validation failed with the following errors:")
+        if not heading:  # The CDK has already printed the findings of a plugin such as cdk-nag.
+            _, heading, problems = str(error).partition("ValidationFailed: ")
         if not heading:
             raise
         sys.exit(f"error: {problems.strip()}")

@@ -55,7 +55,7 @@ def findings(tmp_path, shipped_app):
     """Returns a function that returns each finding's rule and top-level construct."""
 
     def find(lines="", scope="app", **context):
-        with suppress(RuntimeError):  # The CDK writes its report before it raises an error.
+        with suppress(SystemExit):  # The CDK writes its report before the app exits.
             run_app(tmp_path, shipped_app, app_source(NAG, scope, lines), **context)
         report = json.loads((tmp_path / "out/validation-report.json").read_text("utf-8"))
         return {
