@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import http.server
+import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import aiokafka
 import aiosmtplib
@@ -15,6 +17,7 @@ import grpc
 import kafka
 import loguru
 import pytest
+import redshift_connector
 from clickhouse_driver.errors import ErrorCodes, ServerException
 from confluent_kafka.error import ValueSerializationError
 
@@ -30,6 +33,7 @@ from tests.shardlane.client_failures import (
     stub,
     waits,
 )
+from tests.shardlane.sink_errors import REDSHIFT_CLOSED, REDSHIFT_STATES
 from tests.support.entries import event_of
 from tests.support.parking_function import Deployment
 
@@ -101,6 +105,57 @@ def test_an_unreachable_clickhouse_is_an_outage(reserved):
     port = reserved.getsockname()[1]
     assert waits(lambda: clickhouse_connect.get_client(host=HOST, port=port))
     assert waits(lambda: clickhouse_driver.Client(HOST, port).execute("select 1"), "Code: 210")
+
+
+# --- Redshift -----------------------------------------------------------------------------------
+
+
+def redshift_message(kind, body):
+    return kind + struct.pack(">I", len(body) + 4) + body
+
+
+READY = redshift_message(b"Z", b"I")
+LOGGED_IN = redshift_message(b"R", bytes(4)) + READY
+
+
+class RedshiftConnection(redshift_connector.Connection):
+    """Closes its socket after a failed login, which the driver leaves to the garbage collector."""
+
+    def __init__(self, **options):
+        try:
+            super().__init__(**options)
+        except redshift_connector.Error:
+            if getattr(self, "_sock", None):
+                self.close()
+            raise
+
+
+@patch("redshift_connector.Connection", RedshiftConnection)
+def insert_into_redshift(port):
+    login = {"user": "test", "password": "test", "database": "shop", "ssl": False}
+    with redshift_connector.connect(host=HOST, port=port, **login) as connection:
+        connection.cursor().execute("insert into orders values (1)")
+
+
+@pytest.mark.parametrize("is_logged_in", [False, True], ids=["login", "statement"])
+@pytest.mark.parametrize(("state", "outage"), REDSHIFT_STATES)
+def test_outages_are_classified_by_redshift_sqlstate(state, outage, is_logged_in):
+    error = redshift_message(b"E", b"SERROR\0C%s\0M1023\0\0" % state.encode())
+    replies = [LOGGED_IN, error + READY, b""] if is_logged_in else [error]
+    with stub(*replies) as port:
+        assert waits(lambda: insert_into_redshift(port), state) == outage
+
+
+@pytest.mark.parametrize("replies", [[b""], [LOGGED_IN, b""]], ids=["login", "statement"])
+def test_a_redshift_that_closes_the_connection_is_an_outage(replies):
+    with stub(*replies) as port:
+        assert waits(lambda: insert_into_redshift(port), REDSHIFT_CLOSED)
+        outcome = process(lambda: insert_into_redshift(port), FailurePolicy.drop(), records=3)
+    assert outcome.dropped == 0
+
+
+def test_an_unreachable_redshift_is_an_outage(reserved):
+    assert waits(lambda: insert_into_redshift(reserved.getsockname()[1]), "communication error")
 
 
 # --- gRPC ---------------------------------------------------------------------------------------

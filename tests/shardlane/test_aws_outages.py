@@ -1,37 +1,19 @@
 """The classification of AWS errors, compared with botocore's service models and retry tables."""
 
-from types import SimpleNamespace
-
 import pytest
-from botocore.eventstream import EventStream
-from botocore.exceptions import ClientError, EventStreamError
 from botocore.loaders import Loader
 from botocore.model import ServiceModel
-from botocore.parsers import EventStreamJSONParser
 from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
 
 from shardlane.errors import is_transient
-from tests.shardlane.client_failures import raising, waits
-from tests.support.event_streams import stream_message
+from tests.shardlane.client_failures import cases, raising, waits
+from tests.shardlane.sink_errors import INVALID_TOOL_USE, bedrock_error, plain_error, streamed_error
 
 RETRIED_CODES = {
     *ThrottledRetryableChecker._THROTTLED_ERROR_CODES,
     *TransientRetryableChecker._TRANSIENT_ERROR_CODES,
     "IDPCommunicationError",  # botocore.retries.special retries it for STS.
 }
-
-
-def plain_error(code, status):
-    return ClientError(
-        {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}, ""
-    )
-
-
-def streamed_error(stream, member):
-    body = SimpleNamespace(stream=lambda: [stream_message("exception", member)])
-    with pytest.raises(EventStreamError, match=member) as raised:
-        list(EventStream(body, stream, EventStreamJSONParser(), ""))
-    return raised.value
 
 
 def list_modeled_errors(service):
@@ -70,6 +52,30 @@ def test_a_server_error_is_an_outage_even_if_its_code_is_not_text(code):
 
 def test_every_code_that_botocore_retries_is_an_outage():
     assert [code for code in RETRIED_CODES if not waits(raising(plain_error(code, 400)))] == []
+
+
+@pytest.mark.parametrize(
+    ("message", "outage"), cases(["Retry your request.", ""], [INVALID_TOOL_USE])
+)
+def test_a_model_stream_error_is_an_outage_unless_it_reports_invalid_tool_use(message, outage):
+    streamed = bedrock_error("modelStreamErrorException", message)
+    plain = plain_error("ModelStreamErrorException", 424, message)
+    for error in (streamed, plain):
+        assert waits(raising(error), message) == outage
+        assert waits(raising(RuntimeError("the agent failed"), error)) == outage
+        assert waits(raising(ExceptionGroup("", [error]))) == outage
+
+
+def test_invalid_tool_use_does_not_change_the_verdict_of_another_code():
+    assert waits(raising(plain_error("RequestTimeoutException", 400, INVALID_TOOL_USE)))
+    assert not waits(raising(plain_error("ModelErrorException", 424, INVALID_TOOL_USE)))
+
+
+@pytest.mark.parametrize(
+    ("code", "outage"), cases(["ReplicatedWriteConflict", "RetryableConflict"], ["Conflict"])
+)
+def test_a_conflict_is_an_outage_only_if_its_code_is_retryable(code, outage):
+    assert waits(raising(plain_error(f"{code}Exception", 409))) == outage
 
 
 @pytest.mark.parametrize("code", ["throttlingException", "PriorRequestNotComplete", "BadGateway"])

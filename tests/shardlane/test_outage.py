@@ -37,6 +37,7 @@ from shardlane import (
 from tests.shardlane.client_failures import GRPC_DETAILS, HOST, cases, process, raising, stub, waits
 from tests.shardlane.client_failures import no_proxy as no_proxy
 from tests.shardlane.client_failures import reserved as reserved
+from tests.shardlane.sink_errors import REDSHIFT_CLOSED, REDSHIFT_STATES, redshift_error
 
 
 def use_requests(port, timeout=30):
@@ -226,6 +227,19 @@ def test_outages_are_classified_by_the_reply_in_an_aiosmtplib_error(code, outage
     refused = error_of("aiosmtplib.errors", "SMTPResponseException", code=code)
     everyone = error_of("aiosmtplib.errors", "SMTPRecipientsRefused", recipients=[refused])
     assert waits(raising(refused)) == waits(raising(everyone)) == outage
+
+
+def test_outages_are_classified_by_the_sqlstate_in_a_redshift_error():
+    verdicts = [
+        (state, waits(raising(redshift_error("ProgrammingError", {"C": state, "M": "1023"}))))
+        for state, _ in REDSHIFT_STATES
+    ]
+    assert verdicts == REDSHIFT_STATES
+
+
+@pytest.mark.parametrize(("message", "outage"), cases([REDSHIFT_CLOSED], ["Invalid table name"]))
+def test_a_redshift_interface_error_is_an_outage_only_after_a_lost_connection(message, outage):
+    assert waits(raising(redshift_error("InterfaceError", message))) == outage
 
 
 @pytest.mark.parametrize(("details", "outage"), GRPC_DETAILS)

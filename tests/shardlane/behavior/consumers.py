@@ -16,7 +16,7 @@ from shardlane.kcl import adapter as kcl
 from shardlane.parking.events import redrive_event
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.sim.stage import STREAM, _tuning
-from tests.support.entries import SHARD, Context, entry, reported
+from tests.support.entries import CONSUMER_ARN, SHARD, STREAM_ARN, Context, entry, reported
 from tests.support.packed import packed
 from tests.support.stepped_clock import SteppedClock
 
@@ -72,7 +72,7 @@ class Consumer:
 
 
 class Lambda(Consumer):
-    name = "lambda"
+    name, source_arn = "lambda", STREAM_ARN
 
     async def run(self, handler, seconds=10, **settings):
         processor = KeyedBatchProcessor(clock=self.clock, draw=Random(0).random, **settings)
@@ -92,12 +92,16 @@ class Lambda(Consumer):
             wait_s = min(2 * wait_s, 8)
 
     def _deliver(self, function):
-        event = {"Records": [entry(at, *record) for at, record in self._unread()]}
+        event = {"Records": [entry(at, *each, arn=self.source_arn) for at, each in self._unread()]}
         try:
             failed = reported(function(event, Context()))
         except BatchProcessingError:
             return
         self.position = len(self.records) if failed is None else failed
+
+
+class FanOut(Lambda):
+    name, source_arn = "fan-out", CONSUMER_ARN
 
 
 class Kcl(Consumer):

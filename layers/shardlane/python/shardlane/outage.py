@@ -106,6 +106,8 @@ def _classify_aws(error: Exception) -> bool | None:
     # stream's member, which can begin in lower case, such as "throttlingException".
     code = str((response.get("Error") or {}).get("Code") or "")
     code = code[:1].upper() + code[1:]
+    if code == "ModelStreamErrorException" and "invalid sequence as part of ToolUse" in str(error):
+        return False  # One prompt can cause this Bedrock error on every attempt.
     return (
         is_transient({**response, "Error": {"Code": code}})
         or response.get("ResponseMetadata", {}).get("HTTPStatusCode") in _TRANSIENT_CLIENT_STATUSES
@@ -121,6 +123,7 @@ model's script, even one caused by malformed input."""
 _AWS_OUTAGE_CODE_PREFIXES = (
     *("DatabaseResuming", "ExpiredToken", "RequestExpired", "RequestTimeout"),
     *("IDPCommunicationError", "PriorRequestNotComplete"),  # botocore retries these codes.
+    *("ReplicatedWriteConflictException", "RetryableConflictException"),  # Concurrent writes.
     *("ModelNotReady", "ModelStreamError"),  # Error codes of SageMaker and Bedrock.
     # These codes have status 408 or 5xx in a plain response, but no status in an event stream.
     *("BadGateway", "ModelTimeout", "ServiceFailure"),
@@ -164,7 +167,8 @@ _SQLSTATE_OUTAGE_PREFIXES = (
 def get_sqlstate(error: Exception) -> str | None:
     """Return the SQLSTATE of a database driver's error, if it has one."""
     state = _get_attribute(error, "sqlstate") or _get_attribute(error, "pgcode")
-    if state is None and error.args and _is_from_package(error, "pg8000", "pyodbc"):
+    packages = ("pg8000", "pyodbc", "redshift_connector")
+    if state is None and error.args and _is_from_package(error, *packages):
         state = error.args[0].get("C") if isinstance(error.args[0], dict) else error.args[0]
     return state if isinstance(state, str) and len(state) == 5 else None
 
@@ -176,7 +180,8 @@ def _classify_sqlstate(error: Exception) -> bool | None:
     if state := get_sqlstate(error):
         return state.startswith(_SQLSTATE_OUTAGE_PREFIXES)
     if "InterfaceError" in _get_class_names(error) and _get_attribute(error, "orig") is None:
-        return bool(re.search("connection (already|is) closed|network error", str(error))) or None
+        lost = "connection (already|is) closed|network error|server socket closed"
+        return bool(re.search(lost, str(error))) or None
     return None
 
 

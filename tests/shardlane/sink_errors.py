@@ -1,0 +1,44 @@
+"""Builds the errors that AWS's clients raise, without a request."""
+
+from functools import cache
+from types import SimpleNamespace
+
+import pytest
+from botocore.eventstream import EventStream
+from botocore.exceptions import ClientError, EventStreamError
+from botocore.parsers import EventStreamJSONParser
+from botocore.session import get_session
+
+from tests.shardlane.client_failures import cases
+from tests.support.event_streams import stream_message
+
+INVALID_TOOL_USE = "Model produced invalid sequence as part of ToolUse."
+REDSHIFT_CLOSED = "BrokenPipe: server socket closed."
+REDSHIFT_STATES = cases(["08006", "28000", "53300", "57P03"], ["22001", "23505", "42703", "XX000"])
+
+
+def plain_error(code, status, message=""):
+    error = {"Code": code, "Message": message}
+    return ClientError({"Error": error, "ResponseMetadata": {"HTTPStatusCode": status}}, "")
+
+
+def streamed_error(stream, member, **fields):
+    """Return the error that botocore raises for a member of the event stream's shape."""
+    body = SimpleNamespace(stream=lambda: [stream_message("exception", member, **fields)])
+    with pytest.raises(EventStreamError, match=member) as raised:
+        list(EventStream(body, stream, EventStreamJSONParser(), ""))
+    return raised.value
+
+
+def bedrock_error(member, message):
+    return streamed_error(_load_converse_stream(), member, message=message)
+
+
+@cache
+def _load_converse_stream():
+    return get_session().get_service_model("bedrock-runtime").shape_for("ConverseStreamOutput")
+
+
+def redshift_error(name, argument):
+    """Imitate an error of ``redshift_connector``, which only ``peers_clients.py`` can import."""
+    return type(name, (Exception,), {"__module__": "redshift_connector.error"})(argument)
