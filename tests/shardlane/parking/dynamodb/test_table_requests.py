@@ -205,3 +205,21 @@ def test_missing_table_error_names_a_differing_parking_table(
     with pytest.raises(ParkingError, match=f"table {TABLE}: ") as caught:
         lot_for(server, 30).look_up([])
     assert (f"PARKING_TABLE names another table, {deployed}." in str(caught.value)) == is_named
+    assert "PARKING_TABLE" not in str(caught.value).partition("default session")[2]
+
+
+def test_only_errors_that_the_default_session_can_cause_name_it(server):
+    def fail(store, code):
+        server.respond = lambda: (400, {"__type": code, "message": "No."})
+        with pytest.raises(ParkingError) as caught:
+            store.keys(CONSUMER)
+        return str(caught.value)
+
+    given_a_client = DynamoDBParkingStore(TABLE, client=server.store._table.client)
+    region = server.store._table.client.meta.region_name
+    for code in ("ResourceNotFoundException", "AccessDeniedException"):
+        assert f"No. The request used boto3's default session, in {region}." in fail(
+            server.store, code
+        )
+        assert fail(given_a_client, code).endswith("No.")
+    assert fail(server.store, "ValidationException").endswith("No.")

@@ -36,6 +36,8 @@ concurrent handler calls. Connections are opened on demand."""
 _EXPIRED_CODES = ("ExpiredToken", "RequestExpired", "RequestTimeTooSkewed")
 _IDENTITY_PROVIDER_CODES = ("IDPCommunicationError", "InvalidIdentityToken")
 """The error codes that STS returns while it cannot reach the provider of a web identity."""
+_WRONG_SESSION_CODES = ("AccessDeniedException", "ResourceNotFoundException")
+"""The error codes that DynamoDB returns if a client has the wrong Region or role."""
 _KEY_SCHEMA_ERROR_PATTERN = re.compile(
     "schema|key condition|missing the key|mismatch for key", re.IGNORECASE
 )
@@ -54,9 +56,10 @@ the error code is this text followed by ``Exception``."""
 
 
 @contextmanager
-def parking_errors(resource: str, table: str = "") -> Iterator[None]:
+def parking_errors(resource: str, table: str = "", session_advice: str = "") -> Iterator[None]:
     """Translate the errors of the enclosed request to ``StoreUnavailable`` if they are transient,
-    and to ``ParkingError`` otherwise."""
+    and to ``ParkingError`` otherwise. ``session_advice`` ends the message of an error that the
+    wrong Region or role can cause."""
     raise_if_abandoned()
     try:
         yield
@@ -66,6 +69,8 @@ def parking_errors(resource: str, table: str = "") -> Iterator[None]:
         if table and _is_key_schema_error(error):
             add_advice(error, "Use a table with the string partition key pk and sort key sk")
         message = f"{resource}: {error}{_suggest_deployed_table(error, table)}"
+        if session_advice and get_code_and_message(error)[0] in _WRONG_SESSION_CODES:
+            message = f"{message.rstrip('. ')}. {session_advice}"
         raise (StoreUnavailable if is_retryable else ParkingError)(message) from error
     except _TRANSIENT_ERRORS as error:
         hide_header_value(error)
@@ -89,6 +94,17 @@ def _suggest_deployed_table(error: ClientError, table: str) -> str:
     return (
         f"; PARKING_TABLE names another table, {deployed}. "
         "To use that one, set on_failure=failure_policy(os.environ)"
+    )
+
+
+def _describe_default_session(client: Any) -> str:
+    """Return advice for a client that was created from boto3's default session, which the
+    application may have changed to reach its own sink."""
+    region = getattr(getattr(client, "meta", None), "region_name", None)
+    return (
+        f"The request used boto3's default session, in {region}. If you called "
+        "boto3.setup_default_session for another client, create that client from its own "
+        "boto3.Session instead"
     )
 
 
@@ -205,6 +221,7 @@ class Table:
         self._may_batch_get = True
         with parking_errors(self.where):
             self.client = client or create_client("dynamodb")
+        self._session_advice = "" if client else _describe_default_session(self.client)
         _add_hooks(self.client)
         reject_truncated_responses(self.client)
 
@@ -261,7 +278,7 @@ class Table:
     def transact(self, writes: Sequence[tuple[str, Mapping[str, Any]]]) -> list[bool]:
         """Apply all writes or none. Return for each write whether its condition failed."""
         items = [{action: {"TableName": self.name, **request}} for action, request in writes]
-        with parking_errors(self.where, self.name):
+        with parking_errors(self.where, self.name, self._session_advice):
             try:
                 self.client.transact_write_items(TransactItems=items)
             except ClientError as error:
@@ -272,7 +289,7 @@ class Table:
         """Call BatchGetItem and return its response, or None if the IAM role lacks permission for
         the call. Earlier releases did not grant that permission."""
         request = {self.name: {"Keys": keys, "ConsistentRead": True}}
-        with parking_errors(self.where, self.name):
+        with parking_errors(self.where, self.name, self._session_advice):
             try:
                 return self.client.batch_get_item(RequestItems=request)
             except ClientError as error:
@@ -299,7 +316,7 @@ class Table:
 
     def _call(self, operation: str, **request: Any) -> Any:
         """Call a DynamoDB operation and return its response, or None if its condition failed."""
-        with parking_errors(self.where, self.name):
+        with parking_errors(self.where, self.name, self._session_advice):
             try:
                 return getattr(self.client, operation)(TableName=self.name, **request)
             except ClientError as error:
