@@ -18,6 +18,9 @@ MAX_RECORD_AGE_S = 604_800
 """The highest maximum record age that Lambda accepts."""
 MAX_TIMEOUT_S = 1_800
 """The longest timeout that Lambda accepts for a function that is not on Managed Instances."""
+PORTABLE_TIMEOUT_S = 900
+"""The longest timeout that every deployment tool accepts. Some versions of cfn-lint and of
+Terraform's AWS provider reject a longer one."""
 _BACKLOG_STATUSES = (Status.DISABLED, Status.THROTTLED, Status.NOT_POLLING, Status.BEHIND)
 """The statuses in which healthy records wait in the stream although no record is failing."""
 _WORKERS_CAVEAT = (
@@ -226,8 +229,9 @@ def _suggest_configuration(facts: Facts, sentence: str, options: str) -> Advice:
 def _suggest_fitting_aggregate(facts: Facts, aggregate: LongAggregate) -> Iterator[Advice]:
     """Yields the changes that let all parts of an aggregate finish in one invocation."""
     needed_s = aggregate.timeout_s * aggregate.parts / max(1, aggregate.finished)
+    limit_s = PORTABLE_TIMEOUT_S if needed_s < PORTABLE_TIMEOUT_S else MAX_TIMEOUT_S
     # Suggest twice the estimate, because other aggregates can be longer.
-    timeout_s = min(MAX_TIMEOUT_S, ceil(2 * needed_s))
+    timeout_s = min(limit_s, ceil(2 * needed_s))
     rule = (
         f"Lambda cannot acknowledge a part of an aggregate, so all {aggregate.parts:,} parts in "
         "the batch must finish in one invocation."

@@ -94,6 +94,21 @@ def test_more_workers_are_not_suggested_for_one_key(deploy):
     assert "workers" not in " ".join(report(read(log))["advice"])
 
 
+@pytest.mark.parametrize(
+    ("part_s", "suggested_s"), [(PART_S, 112), (0.9, 900), (1.5, 900), (2.1, 1_800)]
+)
+def test_the_timeout_is_twice_the_estimate_but_at_most_900_s_while_that_is_enough(
+    deploy, part_s, suggested_s
+):
+    function, log = deploy_logged(deploy, lambda n: part_s)
+    assert deliver(function, 1) == [0]
+    assert report(read(log))["advice"][0].endswith(f"--timeout {suggested_s}")
+    function.timeout_s = suggested_s
+    assert "The current timeout should be enough" in report(read(log))["advice"][0]
+    function.process.close(function.threads)  # A deployment replaces the process.
+    assert deliver(function, 1) == [None]
+
+
 def test_a_timeout_that_lambda_rejects_is_not_suggested(deploy):
     function, log = deploy_logged(deploy, lambda n: 5)
     deliver(function, 1)
@@ -157,7 +172,7 @@ def test_the_remedies_last_through_deliveries_with_a_long_timeout(deploy, age_s)
     stall = Stall(from_ms=since_ms, to_ms=NOW_MS, since_ms=since_ms, periods=5)
     fields = {"held": (held(None),), "counted": FAILING_METRICS, "standstill": stall}
     advice = report(read(log, age_s=age_s, **fields))["advice"]
-    assert "Raise the function's timeout" in advice[0]
+    assert re.search("Raise the function's timeout.*--timeout 1800$", advice[0], re.S)
     assert "discard" not in " ".join(advice)
 
 
