@@ -10,6 +10,7 @@ from aws_lambda_powertools.utilities.batch import process_partial_response
 from shardlane import KeyedBatchProcessor
 from shardlane.batch.host import Host
 from shardlane.batch.recovery.note_stores import MemoryNotes
+from tests.shardlane.batch.chunks import in_chunks
 from tests.shardlane.batch.function import HANG, aggregate, drop, rows
 from tests.shardlane.batch.long_aggregates import PART_S, POLICIES, deliver, deploy_logged, parts
 from tests.support.delivery import TIMEOUT
@@ -86,7 +87,8 @@ def test_several_workers_name_the_length_only_without_a_hang(deploy, policy, int
 
 @pytest.mark.parametrize(("ran_s", "is_named"), [(0.2, True), (5, False)])
 def test_the_oldest_call_on_any_thread_decides(monkeypatch, caplog, ran_s, is_named):
-    """The longest call takes 1 s. Part 101 then runs while the watchdog reports."""
+    """The longest call takes 1 s. Part 101 has run for ``ran_s`` when the watchdog reports, and
+    part 450 has only just started."""
     monkeypatch.setenv("AWS_LAMBDA_RUNTIME_API", "unused")
     clock, reports, committed = SteppedClock(), [], []
     entered, reported_timeout = threading.Event(), threading.Event()
@@ -105,9 +107,10 @@ def test_the_oldest_call_on_any_thread_decides(monkeypatch, caplog, ran_s, is_na
         elif n == 101:
             entered.set()
             assert reported_timeout.wait(60)
-        elif n == 450:
+        elif n in range(200, 450, 50):
             assert entered.wait(60)
-            clock.sleep_s(ran_s)
+            clock.sleep_s(ran_s / 5)
+        elif n == 450:
             reports[-1]()
             reported_timeout.set()
         committed.append(n)
@@ -174,6 +177,20 @@ def test_a_dropped_part_does_not_hide_the_length(deploy):
 def test_other_early_ends_mention_no_aggregate(deploy, pairs):
     function, log = deploy_logged(deploy)
     function.deliver(pairs, 1)
+    (message,) = log.messages
+    assert message.endswith("the time ran out")
+
+
+def test_the_keys_of_later_records_are_not_counted(deploy):
+    function, log = deploy_logged(deploy)
+    assert function.deliver([*aggregate(parts(keys=1)), ("other", 500)], 1) == [0]
+    assert f"{CAUSE} of 30 s (keys: 1)" in log.messages[0]
+
+
+def test_an_aggregate_that_is_first_only_in_a_later_chunk_is_not_blamed(deploy):
+    """The record before it uses a third of the time, and the aggregate alone fits."""
+    function, log = deploy_logged(deploy, lambda n: 10 if n == 500 else 0.03)
+    assert in_chunks(function, 1).deliver([("k", 500), *aggregate(parts())]) == [1, None]
     (message,) = log.messages
     assert message.endswith("the time ran out")
 
