@@ -24,6 +24,7 @@ from shardlane_lab.aws.mapping import (
     register_consumer,
 )
 from shardlane_lab.aws.mapping_config import RECOMMENDED, MappingIdentity
+from shardlane_lab.errors import ExperimentError
 from shardlane_lab.experiment.file import (
     FAN_OUT_KINDS,
     MAPPING_KINDS,
@@ -93,6 +94,13 @@ class SimulatedRun(Course):
         self._incidents: list[Callable[[], Coroutine[Any, Any, None]]] = []
 
     async def prepare(self, stack: AsyncExitStack) -> None:
+        count = sum(consumer.kind in FAN_OUT_KINDS for consumer in self.named)
+        max_count = self._model.account.limits.consumers_per_stream
+        if max_count is not None and count > max_count:
+            raise ExperimentError(
+                f"consumers: a stream can have at most {max_count} enhanced fan-out consumers, "
+                f"got {count}"
+            )
         self._stream_arn = await create_stream(
             self._client, self.stream, shards=self.experiment.shards
         )

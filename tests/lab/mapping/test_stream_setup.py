@@ -43,3 +43,21 @@ def test_up_names_the_resource_that_kinesis_rejects(tmp_path, capsys, resources,
     SynthesizedApp(tmp_path).stack("S", {"Stream": stream(), **resources})
     assert main(["up", "--assembly", str(tmp_path)]) == 2
     assert message in " ".join(capsys.readouterr().err.split())
+
+
+EXPERIMENT = """
+name = "crowd"
+title = "Crowd"
+seconds = 1
+load = {rate_per_s = 1}
+consumers = [{kind = "boto3-efo", count = 11}, {kind = "lambda-efo", count = 10}]
+"""
+
+
+@pytest.mark.long("the command imports the modules that draw a report")
+def test_simulated_run_reports_too_many_stream_consumers(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "crowd.toml").write_text(EXPERIMENT, encoding="utf-8")
+    assert main(["run", "crowd.toml", "--target", "simulated", "--out", "out"]) == 2
+    message = "at most 20 enhanced fan-out consumers, got 21"
+    assert message in " ".join(capsys.readouterr().err.split())
