@@ -9,8 +9,8 @@ import pytest
 
 from tests.e2e.docs.blocks import ROOT, named
 from tests.stacks.package_index import clear_pip_configuration, write_wheel
-from tests.stacks.test_tests_with_your_consumer import run
 from tests.support.binaries import write_files
+from tests.support.nested_pytest import run
 from tools.shipped_app import copy_shipped_app
 
 pytestmark = pytest.mark.long("it runs pytest in a copy of the app")
