@@ -108,7 +108,6 @@ def test_shared_transaction_loses_rows_and_is_reported(library, shop, caplog):
 def test_documented_test_fails_only_for_a_shared_transaction(
     library, is_shared, shop, kinesis_mapping, monkeypatch, caplog
 ):
-    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
     test = documented_test(function_with(library, shop, is_shared=is_shared), monkeypatch)
     with pytest.raises(AssertionError) if is_shared else nullcontext():
         test(partial(kinesis_mapping, timeout_s=600))
