@@ -86,8 +86,11 @@ class StageConfig:
                 self._tag(scope)
 
     def _tag(self, scope: Stage) -> None:
+        # A nested stack also passes its tags to its stream consumers. Outside a Stage it keeps
+        # them, because removing the tags of a deployed one would replace those consumers.
+        excluded = UNTAGGED if App.is_app(scope) else [*UNTAGGED, "AWS::CloudFormation::Stack"]
         for key, value in self.settings.tags.items():
-            Tags.of(scope).add(key, value, exclude_resource_types=UNTAGGED)
+            Tags.of(scope).add(key, value, exclude_resource_types=excluded)
 
     def warn_of_unused_context(self, stack: Stack) -> None:
         for key in self.unused_context:

@@ -90,6 +90,13 @@ def test_a_cdk_stage_gets_the_tags_and_warnings(run, stage, end):
     assert app.annotations.count("'unknown_key' is not a shardlane setting") == 1
 
 
+def test_a_nested_stack_in_a_cdk_stage_has_no_tags_for_its_stream_consumers(run):
+    end = 'cdk.aws_kinesis.Stream(cdk.NestedStack(stack, "Own"), "Refunds", stream_name="refunds")'
+    app = run(app_source(scope=IN_STAGE, end=end))
+    assert tags_of(app.one("AWS::CloudFormation::Stack")) == {}
+    assert tags_of(app.one("AWS::Kinesis::Stream", Name="refunds"))["stage"] == "dev"
+
+
 def test_each_cdk_stage_keeps_the_tags_of_its_own_settings(run):
     end = """
 scope = cdk.Stage(app, "Prod")
