@@ -6,9 +6,10 @@ Each finding is accepted only where its reason is true, so your own resources ke
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from aws_cdk import Acknowledgment, App, Validations
+from aws_cdk import aws_iam as iam
 from aws_cdk import aws_lambda as lambda_
 from constructs import IConstruct
 
@@ -89,15 +90,22 @@ def acknowledge(app: App) -> None:
 
 
 def _arns_with_other_triggers(constructs: Sequence[IConstruct]) -> set[str]:
-    """Returns the functions and aliases that a service such as SNS or S3 may also invoke."""
-    arns = {
-        construct.function_name
-        for construct in constructs
-        if isinstance(construct, lambda_.CfnPermission)
-        and not isinstance(construct.node.scope, RedriveSchedule)
-    }
+    """Returns the functions and aliases that anything but a redrive schedule may invoke."""
+    arns = {arn for construct in constructs for arn in _arns_allowed_by(construct)}
     return arns | {
         construct.version.lambda_.function_arn
         for construct in constructs
         if isinstance(construct, lambda_.Alias) and construct.function_arn in arns
     }
+
+
+def _arns_allowed_by(construct: IConstruct) -> Iterator[str]:
+    """Yields the ARNs that a permission or a policy allows a service or a role to invoke."""
+    if isinstance(construct, lambda_.CfnPermission):
+        if not isinstance(construct.node.scope, RedriveSchedule):
+            yield construct.function_name
+    elif isinstance(construct, iam.Policy) and not construct.document.is_empty:
+        for statement in construct.document.to_json()["Statement"]:
+            if "lambda:InvokeFunction" in statement.get("Action", ()):
+                resources = statement.get("Resource", [])
+                yield from map(str, resources if isinstance(resources, list) else [resources])

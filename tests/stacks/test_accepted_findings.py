@@ -39,7 +39,7 @@ from stacks.shared import SharedResources
 shared = SharedResources(own := cdk.Stack(app, "own"), stage)
 stream = stack.node.find_child("Orders").stream
 topic = cdk.aws_sns.Topic.from_topic_arn(own, "Topic", "arn:aws:sns:us-east-1:111122223333:a")
-for name in ("Job", "Consumer", "Subscriber", "AliasSubscriber"):
+for name in ("Job", "Consumer", "Subscriber", "AliasSubscriber", "Scheduled"):
     names = FunctionNames(name)
     function = add_function(shared, "load", names, memory_mb=256, timeout_s=30).function
     if name != "Job":
@@ -47,6 +47,12 @@ for name in ("Job", "Consumer", "Subscriber", "AliasSubscriber"):
     if name.endswith("Subscriber"):
         target = function if name == "Subscriber" else function.add_alias("live")
         topic.add_subscription(cdk.aws_sns_subscriptions.LambdaSubscription(target))
+cdk.aws_scheduler.Schedule(
+    own,
+    "Nightly",
+    schedule=cdk.aws_scheduler.ScheduleExpression.cron(minute="0", hour="0"),
+    target=cdk.aws_scheduler_targets.LambdaInvoke(function),
+)
 """
 
 
@@ -102,9 +108,10 @@ def test_a_dead_letter_queue_is_optional_only_if_a_mapping_is_the_only_trigger(f
     def having(rule):
         return {name for name, found_rule in found if found_rule == rule}
 
-    assert having("LambdaDLQ") == {"Job", "Subscriber", "AliasSubscriber"}
-    assert having("LambdaAsyncFailureDestination") == {"Subscriber", "AliasSubscriber"}
-    assert having("LambdaTracing") == {"Job", "Consumer", "Subscriber", "AliasSubscriber"}
+    triggered = {"Subscriber", "AliasSubscriber", "Scheduled"}
+    assert having("LambdaAsyncFailureDestination") == triggered
+    assert having("LambdaDLQ") == {"Job", *triggered}
+    assert having("LambdaTracing") == {"Job", "Consumer", *triggered}
     assert having("L1") == having("EventBusDLQ") == set()
 
 
