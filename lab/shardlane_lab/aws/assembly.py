@@ -186,6 +186,12 @@ def stage_folders(folder: Path) -> list[Path]:
     ]
 
 
+def all_stage_folders(folder: Path) -> list[Path]:
+    """Returns the cloud assembly of each ``Stage``, at every depth."""
+    stages = (stage for stage in stage_folders(folder) if (stage / "manifest.json").is_file())
+    return [found for stage in stages for found in (stage, *all_stage_folders(stage))]
+
+
 def missing_lookups(folder: Path) -> list[str]:
     """Returns the context keys that the app looked up, and that only an account can supply."""
     return [lookup["key"] for lookup in _read(folder / "manifest.json").get("missing", ())]

@@ -11,8 +11,12 @@ from importlib.metadata import requires
 from pathlib import Path
 
 from shardlane_cli.common.text import printable, quote_for_shell
-from shardlane_lab.aws.assembly import missing_lookups, stage_folders, synthesis_warnings
-from shardlane_lab.aws.cdk_stages import all_stage_folders
+from shardlane_lab.aws.assembly import (
+    all_stage_folders,
+    missing_lookups,
+    stage_folders,
+    synthesis_warnings,
+)
 from shardlane_lab.aws.edited_sources import edited_source
 from shardlane_lab.aws.intrinsics import FUNCTION, MAPPING
 from shardlane_lab.aws.local_python import local_platform, local_runtime, unloadable_modules

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardlane_lab.aws.bundled_app import bundled_app, is_measurement_app
-from shardlane_lab.errors import AssemblyError, LabError, UnknownFunction
+from shardlane_lab.errors import AssemblyError, LabError
 
 if TYPE_CHECKING:
     from shardlane_lab.aws.template import Template
@@ -92,48 +92,18 @@ def assembly_folder(given: argparse.Namespace, context: Mapping[str, object] | N
     If only a CDK ``Stage`` has what the command needs, this returns the assembly of that stage.
     """
     from shardlane_lab.aws.assembly import synthesize
+    from shardlane_lab.cli.cdk_stages import select_stage
 
     if given.assembly is None:
         app = given.app or _find_default_app(given)
         values = {**dict(given.context or ()), **(context or {})}
-        return _select_stage(synthesize(app, ASSEMBLY, values), given)
+        return select_stage(synthesize(app, ASSEMBLY, values), given)
     if given.context:
         raise LabError("--context applies during synthesis; use --app instead of --assembly")
     folder: Path = given.assembly
     if not (folder / "manifest.json").is_file():
         raise AssemblyError(f"{folder} is not a cloud assembly: manifest.json is missing")
-    return _select_stage(folder, given)
-
-
-def _select_stage(folder: Path, given: argparse.Namespace) -> Path:
-    from shardlane_lab.aws import cdk_stages
-    from shardlane_lab.aws.assembly import has_stacks
-    from shardlane_lab.aws.intrinsics import FUNCTION, MAPPING
-
-    if not cdk_stages.all_stage_folders(folder):
-        return folder
-    if given.command == "invoke":
-        needed = FUNCTION
-        is_outside = has_stacks(folder) and _has_function(folder, given.function)
-    else:
-        needed = "AWS::CloudWatch::Dashboard" if given.command == "dashboard" else MAPPING
-        is_outside = cdk_stages.has_resource(folder, needed)
-    if is_outside or not (stages := cdk_stages.stages_with(folder, needed)):
-        return folder
-    if given.command == "up" and len(stages) > 1 and has_stacks(folder):
-        return folder  # `up` can run stacks that have no mapping, and says how to choose a stage.
-    return cdk_stages.only_stage(stages, given.command)
-
-
-def _has_function(folder: Path, name: str) -> bool:
-    from shardlane_lab.aws.function_lookup import find_function
-    from shardlane_lab.aws.template import read_supported
-
-    try:
-        find_function(read_supported(folder), folder, name)
-    except LabError as error:  # Any other error is about a function that has this name.
-        return not isinstance(error, UnknownFunction)
-    return True
+    return select_stage(folder, given)
 
 
 def uses_shipped_policy(args: argparse.Namespace) -> bool:

@@ -58,6 +58,7 @@ def test_the_only_stage_runs_and_its_warnings_are_reported(synthesize, capsys, e
     out, err = capsys.readouterr()
     assert json.loads(out) == {"batchItemFailures": []}
     assert err.count("It is too large.") == 1
+    assert ("without the stacks outside it: Delivery." in err) == (PIPELINE in end)
     assert len(template(given("demo", folder)).mappings) == 2
     assert assembly_folder(given("up", folder)).name.endswith("Dev")
     page = folder / "dashboard.html"
@@ -67,8 +68,9 @@ def test_the_only_stage_runs_and_its_warnings_are_reported(synthesize, capsys, e
     assert "order-latency-standard" in capsys.readouterr().err
 
 
-def test_a_function_outside_the_stage_is_still_found(synthesize):
-    folder = synthesize(PIPELINE + NOTIFIER)
+def test_a_function_and_a_stream_outside_the_stage_still_run(synthesize):
+    folder = synthesize(PIPELINE + NOTIFIER + 'cdk.aws_kinesis.Stream(delivery, "Builds")')
+    assert assembly_folder(given("up", folder)) == folder
     assert assembly_folder(given("invoke", folder, function="Notifier")) == folder
 
 
