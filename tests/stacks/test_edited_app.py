@@ -156,7 +156,7 @@ def test_the_printed_alarm_notifies_the_stages_topic(edited, email):
     assert (line.metric.name, line.metric.stat) == ("Duration", "p99")
 
 
-@pytest.mark.parametrize("count", [5, 15])
+@pytest.mark.parametrize("count", [6, 15])
 def test_every_alarm_is_in_a_panel_that_cloudwatch_accepts(edited, count):
     lines = (BILLING.replace('"Billing', f'"Billing{n}') for n in range(count))
     lines = (re.sub(r'"billing"(?=[])])', f'"billing{n}"', text) for n, text in enumerate(lines))
