@@ -202,7 +202,7 @@ class Resolver:
         for stack in self._stacks:
             for logical_id, resource in stack.resources.items():
                 with suppress(TemplateError):
-                    if resource["Type"] == SSM_PARAMETER and self.exists(stack, logical_id):
+                    if resource.get("Type") == SSM_PARAMETER and self.exists(stack, logical_id):
                         parameters.setdefault(self.arn(stack, logical_id), (stack, logical_id))
         return parameters
 
