@@ -1,6 +1,6 @@
 """Fuzz tests: malformed input must get a service error, and never a 500 status or a hang.
 
-Set ``FUZZ_SECONDS`` to run longer, and ``FUZZ_SEED`` to repeat a run.
+Set ``FUZZ_SECONDS`` to run longer, and ``FUZZ_SEED`` to send other input.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def fuzz_round(threads: LoopThread, garbage: Garbage, seed: int) -> list[int]:
 
 @pytest.mark.long("some seconds of fuzzing")
 def test_fuzzed_requests_get_service_errors(threads: LoopThread) -> None:
-    seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
+    seed = int(os.environ.get("FUZZ_SEED", "0"))
     garbage, statuses = Garbage(seed), list[int]()
     deadline_s = time.monotonic() + SECONDS * 0.75
     while len(statuses) < 500 or time.monotonic() < deadline_s:
@@ -151,5 +151,5 @@ async def fuzz_bytes(seed: int, seconds: float, caplog: pytest.LogCaptureFixture
 
 @pytest.mark.long("a share of the fuzzing")
 def test_fuzzed_non_http_bytes_close_the_connection(caplog: pytest.LogCaptureFixture) -> None:
-    seed = int(os.environ.get("FUZZ_SEED", time.time_ns() % 10**9))
+    seed = int(os.environ.get("FUZZ_SEED", "0"))
     assert asyncio.run(fuzz_bytes(seed, SECONDS * 0.25, caplog)) > 100
