@@ -139,7 +139,9 @@ def _python(arguments):
     if module in ("venv", "zipfile", "send.py"):  # The reader writes send.py.
         return
     if module == "pytest":
-        assert all((ROOT / each).exists() for each in options if "/" in each)
+        paths = {each for each in options if "/" in each}
+        paths.discard("tests/functions/billing")  # The reader creates this folder.
+        assert all((ROOT / path).exists() for path in paths)
         return
     script = ROOT / (module.removesuffix(".py").replace(".", "/") + ".py")
     if "parse_args(" not in script.read_text(encoding="utf-8"):
