@@ -14,38 +14,42 @@ from shardlane_lab.aws.nested_stacks import with_nested
 from shardlane_lab.aws.template import read_supported
 from shardlane_lab.errors import LabError, UnknownFunction
 
-_NEEDED_TYPES = {"invoke": FUNCTION, "dashboard": "AWS::CloudWatch::Dashboard"}
-"""The resource type that a command needs, if that is not an event source mapping."""
+_REQUIRED_TYPES = {"invoke": FUNCTION, "dashboard": "AWS::CloudWatch::Dashboard"}
+"""The resource type that a command requires, if that is not an event source mapping."""
 
 
-def select_stage(folder: Path, given: argparse.Namespace) -> Path:
-    """Returns ``folder``, unless only a ``Stage`` inside it has what the command needs.
+def select_assembly(folder: Path, args: argparse.Namespace) -> Path:
+    """Returns ``folder``, or the assembly of its only ``Stage`` that has what the command requires.
 
-    If several stages have that, this raises a ``LabError`` that says how to choose one.
+    The top-level stacks take precedence. If several stages match, this raises a ``LabError`` that
+    says how to choose one.
     """
     stages = [stage for stage in all_stage_folders(folder) if has_stacks(stage)]
     if not stages:
         return folder
-    needed = _NEEDED_TYPES.get(given.command, MAPPING)
-    candidates = [stage for stage in stages if needed in _resource_types(stage)]
+    required_type = _REQUIRED_TYPES.get(args.command, MAPPING)
+    matches = [stage for stage in stages if required_type in _resource_types(stage)]
     if not has_stacks(folder):
-        return _only_stage(candidates or stages, given.command)
-    if not candidates or _runs_at_top_level(folder, given, needed, len(candidates)):
+        return _only_stage(matches or stages, args.command)
+    if not matches or _can_use_top_level(folder, args, required_type):
         return folder
-    stage = _only_stage(candidates, given.command)
+    if args.command == "up" and len(matches) > 1:
+        return folder  # `up` lists the stages that it skips, and says how to choose one.
+    stage = _only_stage(matches, args.command)
     names = ", ".join(stack.name for stack in read_stacks(folder))
     warning = f"warning: using the stage in {stage}, without the stacks outside it: {names}."
     print(printable(warning), file=sys.stderr, flush=True)
     return stage
 
 
-def _runs_at_top_level(folder: Path, given: argparse.Namespace, needed: str, choices: int) -> bool:
-    if given.command == "invoke":
-        return _has_function(folder, given.function)
+def _can_use_top_level(folder: Path, args: argparse.Namespace, required_type: str) -> bool:
+    """Returns whether the stacks outside the stages have what the command requires."""
+    if args.command == "invoke":
+        return _has_function(folder, args.function)
     types = _resource_types(folder)
-    if given.command == "up" and (choices > 1 or {FUNCTION, "AWS::Kinesis::Stream"} <= types):
-        return True  # `up` also runs stacks without a mapping, and says how to choose a stage.
-    return needed in types
+    if args.command == "up" and {FUNCTION, "AWS::Kinesis::Stream"} <= types:
+        return True  # `up` can also run a stream and a function that have no mapping.
+    return required_type in types
 
 
 def _has_function(folder: Path, name: str) -> bool:

@@ -92,18 +92,18 @@ def assembly_folder(given: argparse.Namespace, context: Mapping[str, object] | N
     If only a CDK ``Stage`` has what the command needs, this returns the assembly of that stage.
     """
     from shardlane_lab.aws.assembly import synthesize
-    from shardlane_lab.cli.cdk_stages import select_stage
+    from shardlane_lab.cli.cdk_stages import select_assembly
 
     if given.assembly is None:
         app = given.app or _find_default_app(given)
         values = {**dict(given.context or ()), **(context or {})}
-        return select_stage(synthesize(app, ASSEMBLY, values), given)
+        return select_assembly(synthesize(app, ASSEMBLY, values), given)
     if given.context:
         raise LabError("--context applies during synthesis; use --app instead of --assembly")
     folder: Path = given.assembly
     if not (folder / "manifest.json").is_file():
         raise AssemblyError(f"{folder} is not a cloud assembly: manifest.json is missing")
-    return select_stage(folder, given)
+    return select_assembly(folder, given)
 
 
 def uses_shipped_policy(args: argparse.Namespace) -> bool:
