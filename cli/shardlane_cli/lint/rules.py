@@ -101,7 +101,11 @@ RULES = {
         "A mapping can take several minutes to start, and some stack updates replace it. Records "
         "that arrive during that time are never read. An update or a pause can also skip the "
         "records of a shard that has not yet delivered one.",
-        "Use TRIM_HORIZON, or AT_TIMESTAMP with the time of the deployment.",
+        "For a new mapping, use TRIM_HORIZON, or AT_TIMESTAMP with the time of the deployment. If "
+        "the mapping is deployed, keep its position, because a change replaces the mapping or "
+        "fails the deployment. Instead, check that every shard has delivered a record, as "
+        "docs/migration/deploying.md#check-a-mapping-that-starts-at-latest describes, and "
+        "acknowledge this rule in the template.",
         "A mapping starts at `LATEST`.",
     ),
     "tumbling-window": Rule(
@@ -211,7 +215,9 @@ RULES = {
     "too-many-readers": Rule(
         f"All polling readers share {MAX_READS_PER_S} reads and 2 MiB per second per shard. Each "
         "mapping polls at least once per second.",
-        "Move some readers to enhanced fan-out, which gives each consumer its own throughput.",
+        "Move some readers to enhanced fan-out, which gives each consumer its own throughput. "
+        "That replaces a deployed mapping and can skip, repeat or reorder records, so follow "
+        "docs/guides/cdk.md#switch-to-enhanced-fan-out.",
         f"More than {MAX_READS_PER_S} readers poll one stream.",
     ),
     "consumer-tags": Rule(

@@ -293,7 +293,7 @@ def test_the_command_exits_with_1_and_says_reason_and_fix(
     assert main(["lint", str(path)]) == 1
     written = capsys.readouterr().out
     assert "FanOut: StartingPosition is LATEST [latest]\n  why: A mapping can" in written
-    assert "  fix: Use TRIM_HORIZON" in written
+    assert "  fix: For a new mapping, use TRIM_HORIZON" in written
     assert "in 3 Kinesis mappings and 1 stream consumer" in written
     main(["lint", str(path), "--ignore", "latest"])
     assert "[latest]" not in capsys.readouterr().out
@@ -318,3 +318,16 @@ def test_lint_requires_either_a_template_or_a_stream(
 ) -> None:
     assert main(["lint", *arguments]) == 2
     assert "either a template or --stream" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("inspection", "procedure"),
+    [
+        (mappings(starting_position="LATEST"), "#check-a-mapping-that-starts-at-latest"),
+        (polled(6), "#switch-to-enhanced-fan-out"),
+    ],
+)
+def test_advice_that_would_replace_a_mapping_names_the_safe_procedure(inspection, procedure):
+    (finding,) = lint(inspection)
+    assert "replaces" in finding.fix
+    assert procedure in finding.fix
