@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.binaries import write_files
 from tools import import_directions
 from tools.code_shape import import_graph
 from tools.import_directions import RULES, allowed, eager_breaches, imports, mutual_imports
@@ -86,6 +87,23 @@ def test_a_function_may_import_its_own_modules_as_lambda_finds_them(tmp_path: Pa
         "functions/billing/tax/eu/rates.py:3: must not import ...",
         "functions/shipping/handler.py:1: must not import tax",
         "functions/shipping/handler.py:1: must not import functions.shipping.prices",
+    ]
+
+
+def test_only_a_function_may_import_the_modules_of_a_layer(tmp_path: Path) -> None:
+    files = {
+        "layers/common/python/acme/money.py": b"",
+        "layers/common/python/rates.py": b"",
+        "layers/common/python/.gitkeep": b"",
+        "layers/common/misplaced.py": b"",
+        "functions/billing/handler.py": b"import acme.money, rates, misplaced\nfrom . import a",
+        "layers/shardlane/python/shardlane/record.py": b"import acme",
+    }
+    write_files(tmp_path, files)
+    assert list(import_directions.breaches(tmp_path)) == [
+        "layers/shardlane/python/shardlane/record.py:1: must not import acme",
+        "functions/billing/handler.py:1: must not import misplaced",
+        "functions/billing/handler.py:2: must not import .",
     ]
 
 
