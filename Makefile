@@ -59,7 +59,7 @@ test-long: setup ## Run the tests that are marked `long` or listed in tests/slow
 
 # The CDK CLI is pinned so that a new version cannot fail CI. Raise it when aws-cdk-lib requires a later one.
 test-deploy: export REHEARSAL_CDK_VERSION := 2.1149.0
-test-deploy: setup ## Deploy the default app on a local AWS emulator, invoke it and destroy it
+test-deploy: setup ## Deploy the unedited app (tests/shipped) on a local AWS emulator, invoke it and destroy it
 	@$(BIN)/python tools/rehearse.py --only default
 
 TESTS := tests/shardlane

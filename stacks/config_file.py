@@ -10,7 +10,7 @@ from stacks.errors import ConfigFileError
 
 ROOT = Path(__file__).resolve().parent.parent
 CDK_JSON = ROOT / "cdk.json"
-"""The project's configuration file. The tests replace this path in their own process, but no
+"""The project's configuration file. The regression tests replace this path temporarily, but no
 environment variable or option can change it."""
 MAX_MIB = 16
 MAX_DEPTH = 100

@@ -1,6 +1,8 @@
 """Provides the app as it is shipped, so that no check of the project depends on its owner's edits.
 
 ``tests/shipped`` has a copy of each file that the owner is invited to edit, under the same path.
+So that no check runs the owner's tests, it also has ``template_tests.py``, which is the unedited
+``test_order_latency_stack.py``, and a list of the regression test modules that use the app.
 """
 
 from __future__ import annotations
