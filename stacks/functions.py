@@ -198,9 +198,10 @@ def _note_other_producers(consumer: KeyedConsumer) -> None:
         "stream_arn attaches an existing stream, and the shipped handler in "
         "functions/order_latency rejects other producers' payloads. With policy park, this "
         "consumer stores all of them in the parking table, where DynamoDB charges for writes and "
-        "storage. If you use that handler, set payloads to any, which times every record and "
-        "stores none. To only measure the stream, deploy the measure stage instead. See "
-        "docs/getting-started/measure.md."
+        "storage. If this is the stage's own stream, as after renaming the stack, keep payloads "
+        "unchanged. If you use the unedited handler on someone else's stream, set payloads to any, "
+        "which times every record, stores none and bypasses record_handler. To only measure the "
+        "stream, deploy the measure stage instead. See docs/getting-started/measure.md."
     )
 
 
