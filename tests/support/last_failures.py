@@ -19,10 +19,11 @@ def _inside(folder_test, test_ids):
 
 
 @contextmanager
-def separate_cache(item):
+def separate_cache(item, has_finished):
     """Yields the options for a cache with the folder's last failures, and reports the new ones.
 
-    In a shared cache, the processes would overwrite each other's failures.
+    In a shared cache, the processes would overwrite each other's failures. A process that has not
+    finished has recorded nothing, so ``--lf`` then repeats the whole folder.
     """
     cache = getattr(item.config, "cache", None)
     if cache is None:
@@ -34,7 +35,8 @@ def separate_cache(item):
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(dict.fromkeys(failed, True)), "utf-8")
     yield ["-o", f"cache_dir={folder}", *(["--lf"] if failed and item.config.option.lf else [])]
-    item.user_properties.append((_PROPERTY, list(json.loads(file.read_bytes()))))
+    failures = list(json.loads(file.read_bytes())) if has_finished() else []
+    item.user_properties.append((_PROPERTY, failures))
 
 
 class LastFailures:

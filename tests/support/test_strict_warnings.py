@@ -31,6 +31,10 @@ def test_ignored_by_a_marker():
 def test_return():
     return 1 == 2
 
+def test_await():
+    async def check(): return False
+    assert check()
+
 def test_thread():
     thread = threading.Thread(target=lambda: 1 / 0)
     thread.start()
@@ -51,13 +55,15 @@ def pytest_in(app, *arguments):
 
 @LONG
 @pytest.mark.parametrize(("variable", "strict"), [("", ("cli", "tools")), ("1", FOLDERS)])
-def test_only_pytests_own_warnings_fail_in_every_folder(app, monkeypatch, variable, strict):
+def test_only_warnings_that_hide_a_failure_are_errors_in_every_folder(
+    app, monkeypatch, variable, strict
+):
     monkeypatch.setenv("STRICT_WARNINGS", variable)
     write(app, {f"tests/{folder}/test_a.py": TESTS for folder in FOLDERS})
     done = pytest_in(app, "-n", "1", "-W", "ignore:old (really)")
     assert set(re.findall(r"(?:FAILED|ERROR) tests/(\w+)/test_a.py::test_(\w+)", done.stdout)) == {
         *((folder, "warning") for folder in strict),
-        *((folder, test) for folder in FOLDERS for test in ("return", "thread")),
+        *((folder, test) for folder in FOLDERS for test in ("return", "await", "thread")),
     }
 
 
