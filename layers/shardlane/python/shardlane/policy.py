@@ -94,6 +94,8 @@ class PartialFailure(Exception):
     handled, unless they follow a rejected record with the same key. To avoid that case, set
     ``unique_keys=True``.
 
+    Indexes refer to the list's original order, so call ``enumerate`` before you sort or filter it.
+
     Args:
         errors: An exception for each rejected record, by its index in the list that the handler
             received. If the mapping is empty or has an invalid entry, no record is settled.
