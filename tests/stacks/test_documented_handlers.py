@@ -109,6 +109,13 @@ def test_the_quick_start_synthesizes_without_warnings_and_its_alarms_notify(quic
     assert [each.properties["AlarmActions"] for each in alarms] == [[topic]] * 14
 
 
+def test_a_failed_first_deployment_of_the_quick_start_leaves_no_stream(quick_start):
+    """Its fixed name would fail the next deployment. A deployed stream is still retained."""
+    stream = CloudAssembly(quick_start).one("AWS::Kinesis::Stream", Name="orders")
+    assert stream.body["DeletionPolicy"] == "RetainExceptOnCreate"
+    assert stream.body["UpdateReplacePolicy"] == "Retain"
+
+
 def shown(name):
     return named(f"billing-{name}").text
 

@@ -8,7 +8,7 @@ import pytest
 
 from stacks.overrides import _deep_merge
 from stacks.settings import OF_A_NEW_STREAM
-from tests.e2e.docs.blocks import named
+from tests.e2e.docs.blocks import ROOT, named
 from tests.stacks.cloud_assembly import shipped_context
 from tests.stacks.conftest import KEY
 from tests.stacks.edited_app import app_source, run_app
@@ -150,3 +150,31 @@ def test_four_stacks_move_to_one_and_can_still_be_destroyed(synthesized):
     new = synthesized(settings)
     check_data_is_kept(old, new)
     assert worker_option(new, "--parking-table") == "old-worker-lot"
+
+
+def test_the_resource_policy_of_a_shared_stream_needs_its_own_removal_policy(tmp_path_factory):
+    page = (ROOT / "docs/operations/changing-a-consumer.md").read_text("utf-8")
+    step = page.partition("### Rename the stack")[2].partition("\n2. ")[0]
+    setting = json.loads("{" + re.search(r'`("removal".+?)`', step)[1] + "}")
+    retain = re.search(r"`(RemovalPolicies.+?)`", step)[1]
+    share = (
+        "from aws_cdk import RemovalPolicies, aws_iam\n"
+        "stream = orders.stream\n"
+        'stream.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
+    )
+
+    def deletion_policies(lines, **settings):
+        env = 'options["env"] = {"account": "444455556666", "region": "eu-west-1"}'
+
+        def run(sources):
+            stages = {"dev": setting | settings}
+            return run_app(tmp_path_factory.mktemp("app"), sources, app_source(env), stages=stages)
+
+        made = with_lines(run, tmp_path_factory.mktemp("sources"), lines)
+        kinds = ("AWS::Kinesis::Stream", "AWS::Kinesis::ResourcePolicy")
+        return [each.body.get("DeletionPolicy") for kind in kinds for each in made.of_type(kind)]
+
+    assert deletion_policies(share) == ["RetainExceptOnCreate", None]
+    assert deletion_policies(f"{share}{retain}\n") == ["Retain", "Retain"]
+    # The renamed stack still synthesizes, and does not create the policy again.
+    assert deletion_policies(f"{share}{retain}\n", stream_arn=STREAM) == []
