@@ -105,7 +105,7 @@ recipes: setup ## Test the manual's database examples with PostgreSQL, MariaDB a
 	@PYTHONPATH=.venv/databases $(BIN)/python -m pytest -q tests/e2e/docs/peers_databases.py tests/e2e/docs/peers_recipes.py \
 	  tests/e2e/docs/peers_own_consumer.py
 
-peers: lowest recipes ## Test with real databases, SDKs, OpenTofu and third-party consumers (see CONTRIBUTING.md)
+peers: lowest recipes ## Test with real databases, SDKs, OpenTofu, the worker's image and third-party consumers (see CONTRIBUTING.md)
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers -r tests/shardlane/peers_clients.txt
 	@PYTHONPATH=.venv/peers $(BIN)/python -m pytest -q -W ignore::DeprecationWarning tests/shardlane/peers_clients.py
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers-old -r tests/shardlane/peers_clients_old.txt
@@ -116,6 +116,7 @@ peers: lowest recipes ## Test with real databases, SDKs, OpenTofu and third-part
 	@$(BIN)/python -m bench.databases
 	@$(BIN)/python -m pytest -q tests/e2e/whole_functions/soak_whole_functions.py -k "not sqlite3"
 	@$(BIN)/python -m pytest -q tests/stacks/soak_typescript.py
+	@$(BIN)/python -m pytest -q tests/stacks/peers_worker_image.py
 	@$(BIN)/python tools/check_terraform.py
 	@$(BIN)/python -m pytest -q tests/e2e/operations/peers_terraform.py
 	@$(BIN)/python -m bench.peers.run

@@ -1,5 +1,6 @@
 # The worker image: `docker build -f deploy/Dockerfile --build-arg HANDLERS=FOLDER .`
 # HANDLERS is the file or folder in the build context that contains your handler.
+# To install its packages, add `--build-arg REQUIREMENTS=requirements.txt`, a path inside that folder.
 FROM public.ecr.aws/docker/library/python:3.13-slim
 
 ARG HANDLERS=examples/worker
@@ -11,7 +12,21 @@ COPY stacks/constructs /build/stacks/constructs
 RUN pip install --no-cache-dir "/build[cli,prometheus]" && rm -rf /build
 COPY ${HANDLERS} /app/
 
-# The task's file system is read-only.
+# Name the installed shardlane again, so that a conflict with its dependencies fails the build.
+# With --no-require-hashes, pip checks the hashes that the file has, and accepts shardlane without one.
+ARG REQUIREMENTS=
+RUN if [ -n "$REQUIREMENTS" ]; then \
+      pip install --no-cache-dir "pip>=26.2" && \
+      pip install --no-cache-dir --no-require-hashes --requirement "$REQUIREMENTS" \
+        "shardlane[cli,prometheus]==$(shardlane --version | cut -d ' ' -f 2)"; \
+    fi
+
+# The task runs as another user, who must be able to read the handler despite the local umask.
+# ECS gives a task's volume the permissions of a folder that the image declares as a VOLUME.
+RUN chmod -R a+rX /app && chmod 1777 /tmp
+VOLUME ["/tmp"]
+
+# The rest of the task's file system is read-only.
 ENV PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 # Return large buffers to the system, which halves memory use after a burst.
 ENV MALLOC_ARENA_MAX=2 MALLOC_MMAP_THRESHOLD_=131072

@@ -20,6 +20,8 @@ from stacks.constructs.validation import Validated
 from stacks.errors import SettingsError
 
 DEFAULT_STAGE = "dev"
+BUILT = "built"
+"""The value of ``worker.image`` that builds the image from ``deploy/Dockerfile``."""
 OF_A_NEW_STREAM = (
     "stream_name",
     "stream_mode",
@@ -91,6 +93,15 @@ Image = Annotated[
 Handler = Annotated[
     str, _text_field(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", "in the form MODULE:FUNCTION")
 ]
+# Docker and the CDK read the path as a pattern, in which other characters have a meaning.
+Folder = Annotated[
+    str | None,
+    _text_field(
+        r"(\./)?((?!\.\.?(/|\Z))[\w.-]+( +[\w.-]+)*(/|\Z))+",
+        "the relative path of a folder inside the repository, such as functions/ledger, with only "
+        "letters, digits, spaces, periods, underscores or hyphens between its slashes",
+    ),
+]
 Email = Annotated[str | None, _text_field(r"[^\s@]{1,64}@[^\s@]{1,255}", "an email address")]
 TagKey = Annotated[str, Field(pattern=r"^(?!aws:).{1,128}\Z")]
 Tags = Annotated[
@@ -126,10 +137,13 @@ class WorkerSettings(Validated):
 
     image: Image = None
     name: ConsumerName = None
+    folder: Folder = None
+    """The handler's folder, which a built image contains together with the packages of its
+    ``requirements.txt``. By default, the Dockerfile chooses the folder, and installs none."""
     handler: Handler = "orders:handle"
     source: Literal["polling", "efo"] = "polling"
     start: Literal["latest", "horizon"] = "latest"
-    tasks: Annotated[int, Field(ge=1, le=100)] = 2
+    tasks: Annotated[int, Field(ge=0, le=100)] = 2
     workers: Annotated[int, Field(ge=1, le=256)] = 8
     cpu_units: Literal[256, 512, 1_024, 2_048, 4_096] = 256
     memory_mb: Annotated[int, Field(ge=512, le=30_720)] = 1_024
@@ -148,6 +162,14 @@ class WorkerSettings(Validated):
     def _check_bucket(self) -> Self:
         if self.payload_bucket and not self.parking_table:
             raise ValueError("payload_bucket requires parking_table, the table that refers to it")
+        return self
+
+    @model_validator(mode="after")
+    def _check_folder(self) -> Self:
+        if self.folder and self.image not in (None, BUILT):
+            raise ValueError(
+                f"folder requires the image {BUILT!r}, got {self.image!r}, which has its own code"
+            )
         return self
 
 

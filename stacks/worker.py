@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from aws_cdk import CfnOutput, Duration, RemovalPolicy, Stack, Validations
 from aws_cdk import aws_dynamodb as dynamodb
 from aws_cdk import aws_ec2 as ec2
-from aws_cdk import aws_ecr as ecr
-from aws_cdk import aws_ecr_assets as ecr_assets
 from aws_cdk import aws_ecs as ecs
 from aws_cdk import aws_iam as iam
 from aws_cdk import aws_logs as logs
@@ -20,12 +18,13 @@ from stacks.constructs import LotPart
 from stacks.constructs.acknowledgments import acknowledge_wildcard
 from stacks.constructs.function import retain_days
 from stacks.constructs.stream_source import READ_CONSUMER, READ_STREAM
+from stacks.errors import SettingsError
+from stacks.settings import BUILT as BUILT
 from stacks.settings import StageSettings
 from stacks.stream import OrderStream
+from stacks.worker_image import select_image
 
 STATUS_PORT = 8_080
-BUILT = "built"
-"""The value of ``worker.image`` that builds the image from ``deploy/Dockerfile``."""
 # A worker takes, renews, checkpoints and releases a lease with conditional writes, and scans the
 # table to find the owners. ConditionCheckItem prevents parking by a worker that lost its lease.
 HOLD_LEASES = [
@@ -46,13 +45,32 @@ GET_HEALTH = (
 NOT_ROOT = "65532:65532"
 RESERVE_S = 15
 """The time reserved after the drain to write the final checkpoints and release the leases."""
-_ECR = re.compile(
-    r"(?P<account>\d{12})\.dkr\.ecr\.(?P<region>[a-z0-9-]+)\.amazonaws\.com(\.cn)?/"
-    r"(?P<name>[a-z0-9._/-]+):(?P<tag>[A-Za-z0-9._-]+)"
-)
 
 
 class Worker(Construct):
+    """A Fargate service that runs ``shardlane consume`` with the stage's ``worker`` settings.
+
+    Args:
+        environment: The container's variables.
+        secrets: Variables that a task reads from Secrets Manager or Parameter Store when it starts.
+        arguments: Further words of the command, such as ``["--batch", "100"]``.
+        vpc: The tasks' VPC. By default, the worker creates one with public subnets.
+        vpc_subnets: The tasks' subnets in ``vpc``. By default, these are its private subnets, or
+            else its isolated ones, or else its public ones.
+
+    Attributes:
+        task_definition: Grant access to its ``task_role``.
+        service: Its ``connections`` allow only outbound traffic to port 443, until you add a rule.
+
+    Raises:
+        SettingsError: A setting or an argument is invalid.
+
+    Example::
+
+        worker = self._add_worker(shared, orders, alarms, environment={"TABLE": table.table_name})
+        table.grant_write_data(worker.task_definition.task_role)
+    """
+
     def __init__(
         self,
         scope: Construct,
@@ -63,8 +81,15 @@ class Worker(Construct):
         part: LotPart,
         removal: RemovalPolicy,
         sources: Path,
+        environment: Mapping[str, str] | None = None,
+        secrets: Mapping[str, ecs.Secret] | None = None,
+        arguments: Sequence[str] | None = None,
+        vpc: ec2.IVpc | None = None,
+        vpc_subnets: ec2.SubnetSelection | None = None,
     ) -> None:
         super().__init__(scope, construct_id)
+        if vpc is None and vpc_subnets is not None:
+            raise SettingsError("vpc_subnets requires vpc, the VPC that contains those subnets")
         self._settings = settings
         self._worker = settings.worker
         self._orders = orders
@@ -73,11 +98,12 @@ class Worker(Construct):
         self._leases = self._add_lease_table()
         if removal is RemovalPolicy.DESTROY:
             accept(self._leases, "DDB3")
-        task = self._add_task_definition(sources)
+        task = self.task_definition = self._add_task_definition()
+        self._add_container(sources, environment, secrets, arguments or ())
         self._grant(task.task_role)
         if task.execution_role is not None:
             Validations.of(task.execution_role).acknowledge(FROM_ECR)
-        self._add_service(task)
+        self.service = self._add_service(vpc or self._add_vpc(), vpc_subnets)
         CfnOutput(Stack.of(self), "LeaseTableName", value=self._leases.table_name)
 
     def _add_lease_table(self) -> dynamodb.ITable:
@@ -99,10 +125,10 @@ class Worker(Construct):
             removal_policy=self._removal,
         )
 
-    def _add_task_definition(self, sources: Path) -> ecs.FargateTaskDefinition:
+    def _add_task_definition(self) -> ecs.FargateTaskDefinition:
         worker = self._worker
         arm64 = self._settings.architecture == "arm64"
-        task = ecs.FargateTaskDefinition(
+        return ecs.FargateTaskDefinition(
             self,
             "Task",
             cpu=worker.cpu_units,
@@ -114,19 +140,37 @@ class Worker(Construct):
                 operating_system_family=ecs.OperatingSystemFamily.LINUX,
             ),
         )
+
+    def _add_container(
+        self,
+        sources: Path,
+        environment: Mapping[str, str] | None,
+        secrets: Mapping[str, ecs.Secret] | None,
+        arguments: Sequence[str],
+    ) -> None:
+        command = self._build_command()
+        _check_arguments(arguments, command)
         self.log_group = self._add_log_group("Logs")
-        task.add_container(
+        container = self.task_definition.add_container(
             "Worker",
-            image=self._select_image(sources),
-            command=self._build_command(),
+            image=select_image(self, self._settings, sources),
+            command=[*command, *arguments],
+            environment=dict(environment or {}),
+            secrets=dict(secrets or {}),
             user=NOT_ROOT,
             readonly_root_filesystem=True,
             # The time between SIGTERM and SIGKILL, in which the worker hands over its shards.
-            stop_timeout=Duration.seconds(worker.stop_timeout_s),
+            stop_timeout=Duration.seconds(self._worker.stop_timeout_s),
             health_check=self._build_health_check(),
             logging=ecs.LogDrivers.aws_logs(stream_prefix="worker", log_group=self.log_group),
         )
-        return task
+        if self._worker.image == BUILT:
+            # The volume takes its permissions from the Dockerfile's VOLUME. In another image, it
+            # could belong to root, and would hide the files in /tmp.
+            self.task_definition.add_volume(name="tmp")
+            container.add_mount_points(
+                ecs.MountPoint(container_path="/tmp", source_volume="tmp", read_only=False)
+            )
 
     @property
     def _status_port(self) -> int:
@@ -151,36 +195,6 @@ class Worker(Construct):
             retries=3,
             start_period=Duration.seconds(120),
         )
-
-    def _select_image(self, sources: Path) -> ecs.ContainerImage:
-        """Returns the worker's image. The CDK builds a ``built`` image during deployment, so
-        synthesis does not need Docker."""
-        image = self._worker.image or ""
-        if image == BUILT:
-            platform = ecr_assets.Platform
-            arm64 = self._settings.architecture == "arm64"
-            return ecs.ContainerImage.from_asset(
-                str(sources),
-                file="deploy/Dockerfile",
-                # Set the platform, because the default is that of the machine that deploys.
-                platform=platform.LINUX_ARM64 if arm64 else platform.LINUX_AMD64,
-                exclude=["*", "!deploy", "!layers", "!cli", "!stacks", "!examples",
-                         "!pyproject.toml", "!README.md", "!LICENSE", "**/__pycache__",
-                         "deploy/terraform", "examples/terraform", "examples/sam"],
-            )  # fmt: skip
-        match = _ECR.fullmatch(image)
-        if match is None:
-            return ecs.ContainerImage.from_registry(image)
-        repository = ecr.Repository.from_repository_attributes(
-            self,
-            "Repository",
-            repository_name=match["name"],
-            repository_arn=(
-                f"arn:{Stack.of(self).partition}:ecr:{match['region']}:{match['account']}"
-                f":repository/{match['name']}"
-            ),
-        )
-        return ecs.ContainerImage.from_ecr_repository(repository, match["tag"])
 
     def _build_command(self) -> list[str]:
         worker = self._worker
@@ -232,8 +246,9 @@ class Worker(Construct):
         if stream.encryption_key is not None:
             stream.encryption_key.grant_decrypt(role)
 
-    def _add_service(self, task: ecs.FargateTaskDefinition) -> None:
-        network = self._add_vpc()
+    def _add_service(
+        self, network: ec2.IVpc, subnets: ec2.SubnetSelection | None
+    ) -> ecs.FargateService:
         cluster = ecs.Cluster(
             self,
             "Cluster",
@@ -249,13 +264,14 @@ class Worker(Construct):
             allow_all_outbound=False,
         )
         group.add_egress_rule(ec2.Peer.any_ipv4(), ec2.Port.tcp(443), "AWS APIs")
-        ecs.FargateService(
+        return ecs.FargateService(
             self,
             "Service",
             cluster=cluster,
-            task_definition=task,
+            task_definition=self.task_definition,
             desired_count=self._worker.tasks,
-            assign_public_ip=True,
+            vpc_subnets=subnets,
+            assign_public_ip=_is_public(network, subnets or ec2.SubnetSelection()),
             security_groups=[group],
             # A new task starts before an old one stops, so shards are handed over without
             # waiting for a lease to expire.
@@ -288,3 +304,38 @@ class Worker(Construct):
         group = logs.LogGroup(self, construct_id, removal_policy=self._removal)
         retain_days(group, self._settings.log_retention_days)
         return group
+
+
+def _check_arguments(arguments: Sequence[str], command: Sequence[str]) -> None:
+    """Rejects an option that ``command`` already has, because the parser keeps the last value.
+
+    The parser also accepts ``--option=value``, and any unambiguous start of an option's name.
+    """
+    is_list = isinstance(arguments, list | tuple)
+    if not (is_list and all(isinstance(word, str) for word in arguments)):
+        raise SettingsError(
+            f'arguments must be a list of strings, such as ["--batch", "100"], got {arguments!r}'
+        )
+    names = [word.partition("=")[0] for word in arguments if word.startswith("--")]
+    for name in names:
+        if options := [word for word in command if word.startswith(name)]:
+            raise SettingsError(
+                f"arguments must not contain {name}, because the app sets {options[0]}. To change "
+                "the worker's settings, see docs/operations/worker.md#run-it-on-fargate."
+            )
+
+
+def _is_public(vpc: ec2.IVpc, selection: ec2.SubnetSelection) -> bool:
+    """Returns whether all selected subnets are public. One that is imported by ID is not."""
+    if isinstance(selection, dict):  # The CDK accepts a dict wherever it expects a struct.
+        selection = ec2.SubnetSelection(**selection)
+    if selection.subnets is None:
+        return vpc.select_subnets(
+            subnet_type=selection.subnet_type, subnet_group_name=selection.subnet_group_name
+        ).has_public
+    # In Python, select_subnets raises an error for a subnet that is imported by ID.
+    public = {subnet.node.path for subnet in vpc.public_subnets}
+    return all(
+        isinstance(subnet, ec2.PublicSubnet) or subnet.node.path in public
+        for subnet in selection.subnets
+    )

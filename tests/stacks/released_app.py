@@ -14,6 +14,9 @@ FIRST_WITH_MEASURE = "830da67"
 BEFORE_DEV_PARKED = "f600d43"
 """The last release whose ``dev`` stage had the ``stop`` policy."""
 MEASURE = {"stage": "measure", "stream_arn": "arn:aws:kinesis:eu-west-1:111122223333:stream/orders"}
+BEFORE_OWN_WORKER = "b7778ed"
+"""The last release whose worker could run only the Dockerfile's handler."""
+BUILT_WORKER = {"worker.image": "built"}
 WITH_WORKER = {"worker.image": "public.ecr.aws/orders/worker:1"}
 
 
@@ -84,6 +87,9 @@ if __name__ == "__main__":
         synthesize_stopping_app(out / "stopping")
     if release == BEFORE_DEV_PARKED:
         synthesize(out / "dev-worker", context=WITH_WORKER, bundle=False)
+    if release == BEFORE_OWN_WORKER:
+        for layout in ("single-stack", "four-stacks"):
+            synthesize(out / layout, context=BUILT_WORKER | {"layout": layout}, bundle=False)
     if release == FIRST_WITH_MEASURE:
         synthesize(out / "measure", context=MEASURE, bundle=False)
     if release in (BEFORE_AGE_ALARMS, BEFORE_DEV_PARKED, BEFORE_PAYLOADS, FIRST_WITH_MEASURE):
