@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from aws_cdk import Annotations, Stack, SymlinkFollowMode
@@ -33,8 +32,10 @@ _ECR = re.compile(
     r"(?P<name>[a-z0-9._/-]+)(:(?P<tag>[A-Za-z0-9._-]+))?(@(?P<digest>sha256:[0-9a-f]{64}))?"
 )
 _INCLUDED_FILE = re.compile(r"(?m)^\s*(?:-[rc]|--requirement|--constraint)[\s='\"]*([^\s'\"]+)")
-_URL_PASSWORD = re.compile(r"https?://(?:[^\s/:]*:)?([^\s/]+)@")
+_URL_PASSWORD = re.compile(r"https?://(?:[^\s/?#:]*:)?([^\s/?]+)@")
 """Matches the password in a URL, or else its user name, which some indexes use for a token."""
+_INDEX_FILES = ("requirements*", "pip.conf", "Pipfile*", "*.toml", "*.lock", ".env")
+"""The files of packaging tools that can name an index, although the build does not read them."""
 _VARIABLE = re.compile(r"\$\{\w+\}")
 _OWN_IMAGE = "For a private index, build your own image, and set worker.image to its URI."
 
@@ -62,9 +63,9 @@ def select_image(scope: Construct, settings: StageSettings, sources: Path) -> ec
         )  # fmt: skip
     folder = str(PurePosixPath(worker.folder))
     _check_folder(scope, sources / folder, worker.handler)
+    _check_passwords(scope, sources / folder)
     build_args = {"HANDLERS": folder}
-    if (requirements := sources / folder / _REQUIREMENTS).is_file():
-        _check_passwords(scope, requirements)
+    if (sources / folder / _REQUIREMENTS).is_file():
         build_args["REQUIREMENTS"] = _REQUIREMENTS
     return ecs.ContainerImage.from_asset(
         str(sources),
@@ -108,15 +109,18 @@ def _check_folder(scope: Construct, folder: Path, handler: str) -> None:
         )
 
 
-def _check_passwords(scope: Construct, requirements: Path) -> None:
+def _check_passwords(scope: Construct, folder: Path) -> None:
     """Rejects a password that the image would contain, and warns of one that the build lacks."""
-    for file, text in _read_requirements(requirements, set()):
+    installed = _find_included_files(folder / _REQUIREMENTS, set())
+    others = {path for pattern in _INDEX_FILES for path in folder.glob(pattern) if path.is_file()}
+    for file in sorted(installed | others):
+        text = _read_text(file)
         if not all(map(_VARIABLE.fullmatch, _URL_PASSWORD.findall(text))):
             raise SettingsError(
                 f"{file} must not have a password in a URL, because the worker's image would "
                 f"contain it. {_OWN_IMAGE}"
             )
-        if variable := _VARIABLE.search(text):
+        if file in installed and (variable := _VARIABLE.search(text)):
             Annotations.of(scope).add_warning_v2(
                 "shardlane:worker-index",
                 f"The build of the worker's image does not receive {variable[0]}, which "
@@ -124,12 +128,15 @@ def _check_passwords(scope: Construct, requirements: Path) -> None:
             )
 
 
-def _read_requirements(file: Path, seen: set[Path]) -> Iterator[tuple[Path, str]]:
-    """Yields the path and text of a requirements file, and of each file that it includes."""
-    if file.is_file() and file.resolve() not in seen:
-        seen.add(file.resolve())
-        # pip also reads UTF-16, whose ASCII characters remain when the null bytes are removed.
-        text = file.read_bytes().replace(b"\0", b"").decode("utf-8-sig", errors="ignore")
-        yield file, text
-        for name in _INCLUDED_FILE.findall(text):
-            yield from _read_requirements(file.parent / name, seen)
+def _find_included_files(file: Path, found: set[Path]) -> set[Path]:
+    """Adds a requirements file and the files that it includes to ``found``, and returns that."""
+    if file.is_file() and file.resolve() not in found:
+        found.add(file.resolve())
+        for name in _INCLUDED_FILE.findall(_read_text(file)):
+            _find_included_files(file.parent / name, found)
+    return found
+
+
+def _read_text(file: Path) -> str:
+    """Returns the file's text. Of UTF-16, which pip accepts, it keeps the ASCII characters."""
+    return file.read_bytes().replace(b"\0", b"").decode("utf-8-sig", errors="ignore")

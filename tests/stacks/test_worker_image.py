@@ -157,6 +157,8 @@ def test_a_missing_handler_module_causes_a_warning(built, handler, missing):
         {REQUIREMENTS: "--index-url https://user:hunter2@example.com/simple\npydantic"},
         {REQUIREMENTS: "pydantic\n# --extra-index-url=https://hunter2@example.com/simple"},
         {REQUIREMENTS: "shop @ https://${USER}:hunter2@example.com/shop-1-py3-none-any.whl"},
+        {f"{FOLDER}/requirements.in": "-i https://user:hunter2@example.com/simple"},
+        {f"{FOLDER}/pyproject.toml": 'url = "https://user:hunter2@example.com/simple"'},
         {
             REQUIREMENTS: "-r pins/base.txt\r\n",
             f"{FOLDER}/pins/base.txt": "-r ../requirements.txt\n--constraint=index.txt",
@@ -182,6 +184,7 @@ def test_a_password_variable_causes_a_warning_and_stays_unexpanded(built, monkey
 
 def test_a_url_without_a_password_is_accepted(built):
     text = "-i https://example.com:8443/simple\nshop @ git+https://example.com/shop.git@v1\n"
+    text += "# https://example.com?contact=me@example.com\n"
     assert warnings_of(built({REQUIREMENTS: text}), "shop") == []
 
 
