@@ -6,7 +6,7 @@ import threading
 
 import kcl_rs
 
-from shardlane import Record, kcl
+from shardlane import FailurePolicy, Record, kcl
 
 logger = logging.getLogger("orders")
 
@@ -20,9 +20,9 @@ def main() -> None:
     scheduler = kcl_rs.Scheduler(
         "orders",
         "billing",
-        # By default, a failing record blocks its shard until it succeeds. To block only its key,
-        # pass on_failure=FailurePolicy.park(lot), as docs/migration/kcl.md#keep-the-kcl shows.
-        lambda: kcl.KeyedRecordProcessor("orders", bill),
+        # Under stop, the default, a failing record blocks its shard until it succeeds. To block
+        # only its key, pass FailurePolicy.park(lot), as docs/migration/kcl.md#keep-the-kcl shows.
+        lambda: kcl.KeyedRecordProcessor("orders", bill, on_failure=FailurePolicy.stop()),
         initial_position="TRIM_HORIZON",
         retrieval_mode="POLLING",
     )

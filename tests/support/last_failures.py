@@ -7,6 +7,7 @@ or no longer exists.
 """
 
 import json
+from contextlib import contextmanager
 
 import pytest
 
@@ -22,33 +23,26 @@ def _inside(folder_test, test_ids):
     return {test_id for test_id in test_ids if test_id.startswith(f"{folder}/")}
 
 
-def _cache_folder(item):
-    return item.config.cache.mkdir(f"function-{item.path.name}")
-
-
-def prepare_cache(item):
-    """Returns the options for a separate cache that has the folder's last failures.
+@contextmanager
+def separate_cache(item, has_finished):
+    """Yields the options for a cache with the folder's last failures, and reports the new ones.
 
     In a shared cache, the processes would overwrite each other's failures.
     """
-    if not hasattr(item.config, "cache"):
-        return ["-p", "no:cacheprovider"]
-    failed = _inside(item.nodeid, item.config.cache.get(_KEY, {}))
-    folder = _cache_folder(item)
+    cache = getattr(item.config, "cache", None)
+    if cache is None:
+        yield ["-p", "no:cacheprovider"]
+        return
+    failed = _inside(item.nodeid, cache.get(_KEY, {}))
+    folder = cache.mkdir(f"function-{item.path.name}")
     for key, value in {_KEY: dict.fromkeys(failed, True), _STARTED_KEY: []}.items():
         file = folder / "v" / key
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(value), "utf-8")
-    return ["-o", f"cache_dir={folder}", *(["--lf"] if failed and item.config.option.lf else [])]
-
-
-def report_failures(item, is_complete):
-    """Adds the failures in the separate cache to the item's report."""
-    if hasattr(item.config, "cache"):
-        keys = [_KEY] if is_complete else [_KEY, _STARTED_KEY]
-        files = (_cache_folder(item) / "v" / key for key in keys)
-        failures = [test_id for file in files for test_id in json.loads(file.read_bytes())]
-        item.user_properties.append((_PROPERTY, failures))
+    yield ["-o", f"cache_dir={folder}", *(["--lf"] if failed and item.config.option.lf else [])]
+    files = (folder / "v" / key for key in ([_KEY] if has_finished() else [_KEY, _STARTED_KEY]))
+    failures = [test_id for file in files for test_id in json.loads(file.read_bytes())]
+    item.user_properties.append((_PROPERTY, failures))
 
 
 class LastFailures:
