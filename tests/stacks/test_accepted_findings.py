@@ -91,6 +91,15 @@ def test_the_optional_parts_have_no_finding(findings, stage, layout):
     assert findings(stage=stage, layout=layout, **parts) == set()
 
 
+def test_a_built_worker_has_a_finding_only_for_the_owners_variables(findings):
+    worker = {"image": "built", "folder": "examples/worker"}
+    assert findings(worker=worker) == set()
+    lines = """
+stack.node.find_child("Worker").task_definition.default_container.add_environment("TABLE", "ledger")
+"""
+    assert findings(lines, worker=worker) == {("Worker", "ECS2")}
+
+
 def test_the_owners_resources_keep_their_findings(findings):
     assert findings(TABLE + RESOURCES, alarm_email="a@example.com") >= {
         ("Table", "DDB3"),

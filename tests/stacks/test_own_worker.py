@@ -18,6 +18,7 @@ from tests.stacks.own_worker import (
     example_settings,
     with_worker_lines,
     write_example,
+    write_files,
 )
 from tests.stacks.worker_run import LocalDeployment, local_deployment
 from tests.stacks.worker_task import TASK, container, image_source, network
@@ -142,6 +143,33 @@ def test_a_new_lease_table_replays_what_the_default_handler_acknowledged(synthes
         deployment.app = after
         run_until(deployment, deployment.stored)
         assert deployment.stored() == orders
+
+
+def test_an_order_key_that_is_added_while_stopped_overtakes_no_parked_record(synthesized, tmp_path):
+    sources, lines = write_example(tmp_path), named("worker-own-stack").text
+    write_files(
+        sources, {f"{FOLDER}/keys.py": "def of(record): return record.json().get('id', '')"}
+    )
+    keyed = lines.replace("environment=", 'arguments=["--key", "keys:of"], environment=')
+    worker = example_settings(status_port=0)
+    before, after = (
+        with_worker_lines(synthesized, sources, text, worker=worker) for text in (lines, keyed)
+    )
+    with local_deployment(before) as deployment:
+        deployment.put(("{}", "bob"), ('{"id": "1"}', "alice"))
+        run_until(deployment, lambda: deployment.parked_keys() and deployment.stored())
+        deployment.put(('{"id": "2"}', "bob"), ('{"id": "3"}', "alice"))
+        last = deployment.services.kinesis.put_record(
+            StreamName=deployment.command[0], PartitionKey="bob", Data=b'{"id": "4"}'
+        )["SequenceNumber"]
+
+        def has_settled():
+            checkpoints = {lease["checkpoint"]["S"] for lease in deployment.leases()}
+            return last in checkpoints and "3" in deployment.stored()
+
+        deployment.app = after
+        run_until(deployment, has_settled)
+        assert (set(deployment.stored()), deployment.parked_keys()) == ({"1", "3"}, ["bob"])
 
 
 def test_the_four_stacks_layout_builds_the_folder(synthesized, sources):
