@@ -5,20 +5,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import logging
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from shardlane import FailurePolicy, Park
 from shardlane.consumer import (
     Boto3Kinesis,
-    ConsumerError,
     DynamoDBLeaseStore,
     EmbeddedMetricStats,
     LeaseTimings,
@@ -26,7 +23,6 @@ from shardlane.consumer import (
     Position,
     RunResult,
     Source,
-    Stats,
     Subscription,
     Tuning,
     by_key,
@@ -44,16 +40,23 @@ from shardlane_cli.common.aws import (
     format_account_options,
     translate_aws_errors,
 )
-from shardlane_cli.common.terminal import format_duration, pluralize
-from shardlane_cli.common.text import printable
+from shardlane_cli.common.terminal import pluralize
+from shardlane_cli.consume.output import PROBLEM_COUNTERS as PROBLEM_COUNTERS
+from shardlane_cli.consume.output import STATUS_INTERVAL_S as STATUS_INTERVAL_S
+from shardlane_cli.consume.output import (
+    configure_logging,
+    format_final_status,
+    print_message,
+    print_status_periodically,
+)
+from shardlane_cli.consume.output import format_status as format_status
 from shardlane_cli.consume.session_lot import SessionLot
+from shardlane_cli.consume.signals import STOP_SIGNALS as STOP_SIGNALS
+from shardlane_cli.consume.signals import exit_now, handle_signals
 from shardlane_cli.consume.status_server import run_status_server
 from shardlane_cli.lot.location import batched
 
 DEFAULT_ATTEMPTS = 3
-STATUS_INTERVAL_S = 5.0
-PROBLEM_COUNTERS = ("dropped", "parked", "retries", "throttles", "read_errors", "leases_lost")
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 BLOCKED_LOOP_TIMEOUT_S = 5.0
 """How long an unhealthy worker waits for its event loop to respond. After this time, the worker
 exits without handing over its leases."""
@@ -237,21 +240,11 @@ def execute(args: argparse.Namespace) -> int:
     check_number("--lease-ttl", args.lease_ttl, 3)
     if args.status_port is not None:
         check_integer("--status-port", args.status_port, 0, 65_535)
-    log = logging.StreamHandler()
-    log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
-    logging.basicConfig(level=args.log_level.upper(), handlers=[log])
+    configure_logging(args.log_level)
     with translate_aws_errors():
         result = asyncio.run(_consume(args, handler))
     print(format_final_status(args.stream, result), file=sys.stderr, flush=True)
     return 0 if result.is_clean else 1
-
-
-class _EscapingFormatter(logging.Formatter):
-    """A log formatter that escapes control characters, because an exception message can quote a
-    payload that contains terminal escape sequences."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return printable(super().format(record).expandtabs(4), multiline=True)
 
 
 def import_function(option: str, spec: str) -> Callable[[Any], Any]:
@@ -376,11 +369,11 @@ async def _consume(args: argparse.Namespace, handler: Callable[[Any], Any]) -> R
     )
     try:
         with contextlib.ExitStack() as stack:
-            stack.enter_context(_handle_signals(subscription, redrive))
+            stack.enter_context(handle_signals(subscription, redrive))
             if args.status_port is not None:
                 host = args.status_host
                 port = stack.enter_context(run_status_server(subscription, host, args.status_port))
-                _print_message(f"serving /health and /metrics on {host}, port {port}")
+                print_message(f"serving /health and /metrics on {host}, port {port}")
             if args.handler_timeout is not None:
                 stack.enter_context(_exit_if_loop_blocked(subscription))
             return await _run(subscription, args, handler)
@@ -402,45 +395,7 @@ async def _run(
         key = by_key if args.by_key or args.key or args.workers == 1 else None
         return await subscription.run(handler, workers(args.workers, key))
     except HandlerTimeout as timeout:
-        _exit_now(1, f"exiting: {timeout}")
-
-
-@contextlib.contextmanager
-def _handle_signals(subscription: Subscription, redrive: asyncio.Event) -> Iterator[None]:
-    """Installs signal handlers that stop the worker or request a redrive, until the block ends.
-
-    The handlers are installed with ``signal.signal``. Unlike asyncio's signal handlers, they work
-    on Windows and while the event loop is blocked.
-    """
-    loop, pid, is_stopping = asyncio.get_running_loop(), os.getpid(), False
-
-    def stop() -> None:
-        _print_message(
-            "stopping after running handlers finish; send the signal again to exit immediately"
-        )
-        subscription.stop()
-
-    def handle(signal_number: int, _: object) -> None:
-        nonlocal is_stopping
-        # In a child process that the application has forked, use the signal's default action.
-        if os.getpid() != pid:
-            signal.signal(signal_number, signal.SIG_DFL)
-            signal.raise_signal(signal_number)
-        elif signal_number not in STOP_SIGNALS:
-            loop.call_soon_threadsafe(redrive.set)
-        elif is_stopping:
-            _exit_now(130, "exiting without waiting for running handlers")
-        else:
-            is_stopping = True
-            loop.call_soon_threadsafe(stop)
-
-    numbers = (*STOP_SIGNALS, signal.SIGUSR1) if hasattr(signal, "SIGUSR1") else STOP_SIGNALS
-    previous = {number: signal.signal(number, handle) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, signal_handler in previous.items():
-            signal.signal(number, signal.SIG_DFL if signal_handler is None else signal_handler)
+        exit_now(1, f"exiting: {timeout}")
 
 
 @contextlib.contextmanager
@@ -459,7 +414,7 @@ def _exit_if_loop_blocked(subscription: Subscription) -> Iterator[None]:
                 responded = threading.Event()
                 loop.call_soon_threadsafe(responded.set)
                 if not responded.wait(BLOCKED_LOOP_TIMEOUT_S) and not ended.is_set():
-                    _exit_now(1, f"exiting with a blocked event loop: {health.reason}")
+                    exit_now(1, f"exiting with a blocked event loop: {health.reason}")
 
     # Start the thread only once the subscription is running, because health() reports the worker as
     # unhealthy until then.
@@ -468,20 +423,6 @@ def _exit_if_loop_blocked(subscription: Subscription) -> Iterator[None]:
         yield
     finally:
         ended.set()
-
-
-def _exit_now(status: int, message: str) -> NoReturn:
-    """Prints the message and ends the process immediately.
-
-    A normal exit would cancel the running handlers and wait for their threads.
-    """
-    try:
-        # The timer ends the process even if printing blocks.
-        threading.Timer(1, os._exit, [status]).start()
-        _print_message(message)
-        sys.stdout.flush()
-    finally:
-        os._exit(status)
 
 
 async def _redrive_on_request(
@@ -498,9 +439,9 @@ async def _redrive_on_request(
 
     async def redrive(stream: str | None) -> None:
         try:
-            _print_message(f"redrive: {await _redrive_all_keys(subscription, stream)}")
+            print_message(f"redrive: {await _redrive_all_keys(subscription, stream)}")
         except ShardlaneError as error:
-            _print_message(f"redrive: {error}")
+            print_message(f"redrive: {error}")
 
     if other_stream is not None:
         await redrive(other_stream)
@@ -525,56 +466,3 @@ async def _redrive_all_keys(subscription: Subscription, stream: str | None) -> s
         f"{pluralize(handled, 'record')} handled, "
         f"{released:,} of {pluralize(total, 'key')} released"
     )
-
-
-def _print_message(text: str) -> None:
-    print(f"shardlane: {printable(text)}", file=sys.stderr, flush=True)
-
-
-# --- status output ------------------------------------------------------------------------------
-
-
-async def print_status_periodically(subscription: Any, args: argparse.Namespace) -> None:
-    """Prints a status line every few seconds until the task is canceled, unless --quiet is set."""
-    before = 0
-    while not args.quiet:
-        await asyncio.sleep(STATUS_INTERVAL_S)
-        # stats() raises before the run has started and after it has ended.
-        with contextlib.suppress(ConsumerError):
-            stats = subscription.stats()
-            counters = stats.counters
-            settled = counters.handled + counters.dropped + counters.parked
-            status = format_status(args.stream, stats, (settled - before) / STATUS_INTERVAL_S)
-            print(status, file=sys.stderr, flush=True)
-            before = settled
-
-
-def format_status(stream: str, stats: Stats, records_per_s: float) -> str:
-    counters = stats.counters
-    parts = [
-        f"{stream}: {records_per_s:,.0f} records/s",
-        f"{counters.handled:,} handled",
-        f"lag {format_duration(stats.lag_ms)}",
-        pluralize(len(stats.shards), "shard"),
-    ]
-    for name in PROBLEM_COUNTERS:
-        if count := getattr(counters, name):
-            parts.append(f"{count:,} {name.replace('_', ' ')}")
-    if stats.held:
-        parts.append(pluralize(len(stats.held), "blocked key"))
-    if stats.latest is not None and stats.latest.lag_ms > 1000:
-        parts.append(f"slowest {stats.latest.shard_id} at {stats.latest.oldest_sequence_number}")
-    return ", ".join(parts)
-
-
-def format_final_status(stream: str, result: RunResult) -> str:
-    """Returns the final status line, with the totals and the shards that were not drained."""
-    counters = result.counters
-    text = (
-        f"{stream}: stopped; {counters.handled:,} handled, {counters.dropped:,} dropped, "
-        f"{counters.parked:,} parked"
-    )
-    if result.is_clean:
-        return f"{text}; all running handlers finished"
-    left = ", ".join(f"{shard.shard_id} ({shard.running} running)" for shard in result.undrained)
-    return f"{text}; not drained: {left}; those records will be delivered again"
