@@ -46,6 +46,7 @@ from shardlane_cli.consume.output import STATUS_INTERVAL_S as STATUS_INTERVAL_S
 from shardlane_cli.consume.output import (
     configure_logging,
     format_final_status,
+    keep_lines_whole,
     print_message,
     print_status_periodically,
 )
@@ -223,6 +224,7 @@ def _add_failure_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
+    keep_lines_whole()
     handler = import_function("--handler", args.handler)
     if not args.parking_table and (args.on_failure == "park" or args.redrive):
         option = "--redrive" if args.redrive else "--on-failure park"
@@ -240,6 +242,7 @@ def execute(args: argparse.Namespace) -> int:
     check_number("--lease-ttl", args.lease_ttl, 3)
     if args.status_port is not None:
         check_integer("--status-port", args.status_port, 0, 65_535)
+    # This must follow the import, or the module's own call of logging.basicConfig has no effect.
     configure_logging(args.log_level)
     with translate_aws_errors():
         result = asyncio.run(_consume(args, handler))

@@ -5,8 +5,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import io
 import logging
+import os
 import sys
+import threading
+from collections import defaultdict
 from typing import Any
 
 from shardlane.consumer import ConsumerError, RunResult, Stats
@@ -17,11 +21,56 @@ STATUS_INTERVAL_S = 5.0
 PROBLEM_COUNTERS = ("dropped", "parked", "retries", "throttles", "read_errors", "leases_lost")
 
 
+def keep_lines_whole() -> None:
+    """Makes unbuffered standard streams write each printed line under 8 KB in one piece.
+
+    ``print`` writes a line's text and its newline separately. Without a buffer, another thread's
+    line can come between them, and CloudWatch then ignores the embedded metrics of both lines.
+    """
+    # Both streams can lead to the same pipe. A lock is reentrant, because a signal handler prints.
+    locks: dict[tuple[int, int], threading.RLock] = defaultdict(threading.RLock)
+    for stream in (sys.stdout, sys.stderr):
+        if (
+            isinstance(stream, io.TextIOWrapper)
+            and isinstance(stream.buffer, io.FileIO)
+            and stream.write_through
+        ):
+            stream.reconfigure(line_buffering=True, write_through=False)
+            status = os.fstat(stream.fileno())
+            _serialize_writes(stream.buffer, locks[status.st_dev, status.st_ino])
+
+
+def _serialize_writes(file: io.FileIO, lock: threading.RLock) -> None:
+    """Lets one thread at a time write to ``file``, because a full pipe mixes writes over 4 KB."""
+    write, pid = file.write, os.getpid()
+
+    def write_in_turn(data: bytes) -> int:
+        # During the interpreter's exit and in a forked child, the lock's holder no longer runs.
+        if sys.is_finalizing() or os.getpid() != pid:
+            return write(data)
+        with lock:
+            return write(data)
+
+    file.write = write_in_turn  # type: ignore[method-assign, assignment]
+
+
 def configure_logging(level: str) -> None:
     """Sends the log to standard error, unless the handler's module has configured logging."""
     log = logging.StreamHandler()
     log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
+    log.addFilter(lambda record: not _is_written_by_powertools(logging.getLogger(record.name)))
     logging.basicConfig(level=level.upper(), handlers=[log])
+
+
+def _is_written_by_powertools(logger: logging.Logger | None) -> bool:
+    """Returns whether the logger or one of its parents is a Powertools ``Logger``.
+
+    Powertools keeps its messages only from the root handlers that exist when it creates a logger,
+    and the handler's module is imported before the command's root handler is added.
+    """
+    if logger is None:
+        return False
+    return hasattr(logger, "powertools_handler") or _is_written_by_powertools(logger.parent)
 
 
 class _EscapingFormatter(logging.Formatter):
