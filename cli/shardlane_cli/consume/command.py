@@ -13,7 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from shardlane import FailurePolicy, Park
+from shardlane import FailurePolicy, Park, ParkingLot
 from shardlane.consumer import (
     Boto3Kinesis,
     DynamoDBLeaseStore,
@@ -28,11 +28,13 @@ from shardlane.consumer import (
     by_key,
     workers,
 )
+from shardlane.consumer.channel.plan import MAX_WORKERS
+from shardlane.consumer.subscription import MAX_BATCH_SIZE, MAX_BATCH_WORKERS
 from shardlane.errors import HandlerTimeout, SettingsError, ShardlaneError
 from shardlane.parking.operations import iter_keys
 from shardlane.parking.redrive.hold import End
 from shardlane.policy import OnFailure
-from shardlane.support.validation import check_integer, check_number
+from shardlane.support.validation import check_integer, check_number, invalid
 from shardlane_cli import compat
 from shardlane_cli.common.aws import (
     Clients,
@@ -226,6 +228,17 @@ def _add_failure_arguments(parser: argparse.ArgumentParser) -> None:
 def execute(args: argparse.Namespace) -> int:
     keep_lines_whole()
     handler = import_function("--handler", args.handler)
+    _check_options(args)
+    # This must follow the import, or the module's own call of logging.basicConfig has no effect.
+    configure_logging(args.log_level)
+    with translate_aws_errors():
+        result = asyncio.run(_consume(args, handler))
+    print(format_final_status(args.stream, result), file=sys.stderr, flush=True)
+    return 0 if result.is_clean else 1
+
+
+def _check_options(args: argparse.Namespace) -> None:
+    """Rejects invalid options. The library's own errors would name its arguments instead."""
     if not args.parking_table and (args.on_failure == "park" or args.redrive):
         option = "--redrive" if args.redrive else "--on-failure park"
         raise SettingsError(f"{option} requires --parking-table")
@@ -242,12 +255,32 @@ def execute(args: argparse.Namespace) -> int:
     check_number("--lease-ttl", args.lease_ttl, 3)
     if args.status_port is not None:
         check_integer("--status-port", args.status_port, 0, 65_535)
-    # This must follow the import, or the module's own call of logging.basicConfig has no effect.
-    configure_logging(args.log_level)
-    with translate_aws_errors():
-        result = asyncio.run(_consume(args, handler))
-    print(format_final_status(args.stream, result), file=sys.stderr, flush=True)
-    return 0 if result.is_clean else 1
+    if args.batch is not None:
+        check_integer("--batch", args.batch, 1, MAX_BATCH_SIZE)
+        check_integer("--workers with --batch", args.workers, 1, MAX_BATCH_WORKERS)
+    check_integer("--workers", args.workers, 1, MAX_WORKERS)
+    check_number("--drain", args.drain, allow_infinity=True)
+    if args.source == "polling":
+        check_number("--interval", args.interval)
+    if args.attempts is not None:
+        check_integer("--attempts", args.attempts, 1)
+    if args.start is not None:
+        with _name_option("--start"):
+            Position.parse(args.start)
+    if args.parking_table:
+        with _name_option("--consumer"):
+            ParkingLot(table=args.parking_table, consumer=get_consumer_name(args))
+    if args.metrics and args.consumer and not args.consumer.isascii():
+        raise invalid("--consumer with --metrics", "ASCII text", args.consumer)
+
+
+@contextlib.contextmanager
+def _name_option(option: str) -> Iterator[None]:
+    """Adds the option's name to a ``SettingsError`` that the block raises."""
+    try:
+        yield
+    except SettingsError as error:
+        raise SettingsError(f"invalid {option}: {error}") from error
 
 
 def import_function(option: str, spec: str) -> Callable[[Any], Any]:

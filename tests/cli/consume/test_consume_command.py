@@ -35,18 +35,27 @@ HANDLER = ("--handler", "os:getcwd")
         ),
         ((*HANDLER, "--source", "efo"), "--source must be polling or efo:NAME"),
         ((*HANDLER, "--leases", "redis"), "must be memory or dynamodb:TABLE"),
-        ((*HANDLER, "--start", "yesterday"), "position must be horizon"),
-        ((*HANDLER, "--start", "timestamp:1700000000000000"), "not microseconds"),
-        ((*HANDLER, "--workers", "0"), "must be an integer from 1 to"),
+        ((*HANDLER, "--start", "yesterday"), "invalid --start: position must be horizon"),
+        (
+            (*HANDLER, "--start", "timestamp:1700000000000000"),
+            "--start: timestamp must be epoch milliseconds (not microseconds",
+        ),
+        ((*HANDLER, "--start", "sequence:shard:x"), "--start: sequence number must be"),
+        ((*HANDLER, "--workers", "0"), "--workers must be an integer from 1 to 4,096, got 0"),
         ((*HANDLER, "--lease-ttl", "2"), "--lease-ttl must be"),
-        ((*HANDLER, "--batch", "0"), "size must be an integer from 1"),
+        ((*HANDLER, "--batch", "0"), "--batch must be an integer from 1 to 10,000, got 0"),
         (
             (*HANDLER, "--batch", "5", "--workers", "257"),
-            "workers must be an integer from 1 to 256",
+            "--workers with --batch must be an integer from 1 to 256",
         ),
-        ((*HANDLER, "--attempts", "0"), "attempts must be"),
-        ((*HANDLER, "--interval", "-1"), "interval_s must be"),
-        ((*HANDLER, "--drain", "-1"), "drain_s must be"),
+        ((*HANDLER, "--attempts", "0"), "--attempts must be an integer of at least 1, got 0"),
+        ((*HANDLER, "--interval", "-1"), "--interval must be a number of at least 0"),
+        ((*HANDLER, "--drain", "-1"), "--drain must be a number of at least 0"),
+        (
+            (*HANDLER, "--consumer", "a b", "--parking-table", "t"),
+            "--consumer: consumer must be 1 to 100",
+        ),
+        ((*HANDLER, "--consumer", "é", "--metrics"), "--consumer with --metrics must be ASCII"),
         ((*HANDLER, "--on-failure", "park"), "--on-failure park requires --parking-table"),
         ((*HANDLER, "--key", "id"), "--key must have the form MODULE:FUNCTION"),
     ],
@@ -56,6 +65,25 @@ def test_invalid_arguments_exit_with_2_and_state_the_problem(
 ) -> None:
     assert main(["consume", "orders", *arguments, "--region", "eu-west-1", "--quiet"]) == 2
     assert problem in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--batch 10000 --workers 256 --attempts 1 --interval 0 --drain 0",
+        "--workers 4096 --drain inf --attempts 1000000",
+        "--source efo:billing --interval -1",
+        "--consumer é",
+        "--consumer a/b --metrics",
+        "--consumer= --metrics --parking-table t",
+    ],
+)
+def test_limits_and_unused_values_are_accepted(arguments, monkeypatch):
+    async def run(*_):
+        return RunResult(Counters(), ())
+
+    monkeypatch.setattr("shardlane.consumer.Subscription._run_until_stopped", run)
+    assert main(["consume", "orders", *HANDLER, *arguments.split(), "--region", "eu-west-1"]) == 0
 
 
 def test_park_is_the_recommended_policy_for_every_error() -> None:
