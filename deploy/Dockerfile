@@ -1,4 +1,5 @@
-# The worker image: `docker build -f deploy/Dockerfile --build-arg HANDLERS=FOLDER .`
+# The worker image: `docker build --platform linux/arm64 -f deploy/Dockerfile --build-arg HANDLERS=FOLDER .`
+# The platform must match the stage's `architecture`, so use linux/amd64 for x86_64.
 # HANDLERS is the file or folder in the build context that contains your handler.
 # To install its packages, add `--build-arg REQUIREMENTS=requirements.txt`, a path inside that folder.
 FROM public.ecr.aws/docker/library/python:3.13-slim
@@ -22,8 +23,12 @@ RUN if [ -n "$REQUIREMENTS" ]; then \
     fi
 
 # The task runs as another user, who must be able to read the handler despite the local umask.
-# ECS gives a task's volume the permissions of a folder that the image declares as a VOLUME.
-RUN chmod -R a+rX /app && chmod 1777 /tmp
+RUN chmod -R a+rX /app
+# Some packages look up the user's name, or write a cache to its home.
+RUN groupadd --gid 65532 worker && \
+    useradd --uid 65532 --gid 65532 --home-dir /tmp --no-create-home --no-log-init --shell /usr/sbin/nologin worker
+# ECS gives a task's volume the owner and permissions of a folder that the image declares as a VOLUME.
+RUN chown 65532:65532 /tmp && chmod 1777 /tmp
 VOLUME ["/tmp"]
 
 # The rest of the task's file system is read-only.

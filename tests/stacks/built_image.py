@@ -35,9 +35,11 @@ class Task:
         for mount in definition.get("MountPoints", []):
             path, volume = mount["ContainerPath"], volumes / mount["SourceVolume"]
             volume.mkdir(0o755)
-            # ECS copies a folder's files and permissions only if the image declares it a VOLUME.
+            # ECS copies a folder's files, owner and permissions only if the image has its VOLUME.
             if path in config.get("Volumes", {}):
                 shutil.copytree(f"{root}{path}", volume, dirs_exist_ok=True)
+                status = Path(f"{root}{path}").stat()
+                os.chown(volume, status.st_uid, status.st_gid)
             self._mounts += ["--ro-bind" if mount["ReadOnly"] else "--bind", volume, path]
 
     def start(self, command, variables=None, **options):

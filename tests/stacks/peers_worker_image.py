@@ -20,6 +20,7 @@ from tests.stacks.package_index import write_wheel
 from tests.stacks.worker_run import local_deployment
 
 REQUIREMENTS = f"{FOLDER}/requirements.txt"
+WRITE_CACHE = "import os; os.mkdir(cache := os.path.expanduser('~/.cache')); print(cache)"
 BULK_HANDLER = """
 import tempfile
 
@@ -57,6 +58,9 @@ def test_the_image_stores_every_order_is_healthy_and_stops_cleanly(synthesized, 
     with built_task(app) as task, local_deployment(app) as deployment:
         _, *health_check = task.definition["HealthCheck"]["Command"]
         assert task.run("id", "-u") == (0, "65532")
+        assert task.run("id", "-un") == (0, "worker")
+        assert task.run("python", "-c", WRITE_CACHE) == (0, "/tmp/.cache")
+        assert task.run("stat", "-c", "%u:%g %a", "/tmp") == (0, "65532:65532 1777")
         assert "Read-only file system" in task.run("touch", "/var/tmp/file")[1]
         assert task.run(*health_check)[0] == 1
         deployment.put(("{}", "mallory"))
