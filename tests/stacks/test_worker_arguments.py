@@ -137,6 +137,13 @@ def test_subnets_that_are_imported_by_id_count_as_private(stack):
     assert (found["Subnets"], found["AssignPublicIp"]) == (["subnet-1"], "DISABLED")
 
 
+def test_tasks_run_only_in_the_selected_subnets(stack):
+    vpc = aws_ec2.Vpc(stack, "Vpc", max_azs=2)
+    second = vpc.private_subnets[1]
+    stack.add_worker(vpc=vpc, vpc_subnets=Selection(subnets=[second]))
+    assert network(stack.synthesize())["Subnets"] == [stack.resolve(second.subnet_id)]
+
+
 def test_subnets_require_their_vpc(stack):
     with pytest.raises(SettingsError, match="vpc_subnets requires vpc"):
         stack.add_worker(vpc_subnets=Selection(subnet_type=PUBLIC))

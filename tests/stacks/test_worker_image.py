@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from stacks.errors import SettingsError
+from stacks.settings import stage_settings
 from tests.e2e.docs.blocks import ROOT
 from tests.stacks.construct_helpers import warnings_of
 from tests.stacks.own_worker import FOLDER, write_files
@@ -48,11 +49,12 @@ def built(tmp_path):
     """Returns a function that writes files and synthesizes a worker with a built image."""
     write_files(tmp_path, dict.fromkeys([*USED, *UNUSED, HANDLER], ""))
 
-    def synthesize(files=None, **settings):
+    def synthesize(files=None, architecture="arm64", **settings):
         write_files(tmp_path, files or {})
         stack = WorkerStack(tmp_path)
         stack.add_worker(
-            {"image": "built", "folder": FOLDER, "handler": "handler:handle"} | settings
+            {"image": "built", "folder": FOLDER, "handler": "handler:handle"} | settings,
+            architecture,
         )
         return stack.synthesize()
 
@@ -95,10 +97,25 @@ def test_the_image_changes_only_with_the_files_that_its_build_uses(built):
     assert container(built({HANDLER: "changed"}))["Image"] != image
 
 
-def test_a_link_to_shared_code_is_staged_as_its_files(built, tmp_path):
-    write_files(tmp_path, {"common/money.py": "CENTS = 100"})
-    (tmp_path / FOLDER / "common").symlink_to("../../common")
-    assert f"{FOLDER}/common/money.py" in staged(built())
+@pytest.mark.parametrize("package", ["common", "layers/shop/python/common"])
+def test_a_link_to_shared_code_is_staged_as_its_files(built, tmp_path, package):
+    write_files(tmp_path, {f"{package}/money.py": "CENTS = 100"})
+    assert staged(built()) == {*USED, HANDLER}
+    (tmp_path / FOLDER / "common").symlink_to(f"../../{package}")
+    app = built()
+    assert f"{FOLDER}/common/money.py" in staged(app)
+    write_files(tmp_path, {f"{package}/money.py": "CENTS = 1000"})
+    assert container(built())["Image"] != container(app)["Image"]
+
+
+@pytest.mark.parametrize("folder", [FOLDER, None])
+@pytest.mark.parametrize(
+    ("architecture", "platform"), [("arm64", "linux/arm64"), ("x86_64", "linux/amd64")]
+)
+def test_the_image_is_built_for_the_platform_of_its_task(built, folder, architecture, platform):
+    app = built(folder=folder, architecture=architecture)
+    assert image_source(app)["platform"] == platform
+    assert app.one(TASK).properties["RuntimePlatform"]["CpuArchitecture"] == architecture.upper()
 
 
 def test_a_folder_with_requirements_asks_the_build_to_install_them(built):
@@ -126,6 +143,11 @@ def test_a_missing_folder_is_rejected(built, folder):
 def test_a_path_that_names_no_folder_inside_the_repository_is_rejected(built, folder):
     with pytest.raises(SettingsError, match=r"worker\.folder must be the relative path of a"):
         built(folder=folder)
+
+
+def test_a_folder_without_an_image_is_accepted():
+    worker = stage_settings("dev", {"dev": {"worker": {"folder": FOLDER}}}).worker
+    assert (worker.folder, worker.image) == (FOLDER, None)
 
 
 def test_a_folder_beside_another_image_is_rejected(built):

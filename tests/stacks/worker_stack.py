@@ -23,8 +23,8 @@ class WorkerStack(Stack):
         super().__init__(self.app, "shop", env=ENVIRONMENT)
         self.sources = folder
 
-    def add_worker(self, worker=None, **options):
-        stage = {"worker": {"image": PUBLIC_IMAGE} | (worker or {})}
+    def add_worker(self, worker=None, architecture="arm64", **options):
+        stage = {"architecture": architecture, "worker": {"image": PUBLIC_IMAGE} | (worker or {})}
         settings, removal = stage_settings("dev", {"dev": stage}), RemovalPolicy.DESTROY
         return Worker(
             self,
