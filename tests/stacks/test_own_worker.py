@@ -86,6 +86,9 @@ def test_the_database_example_connects_the_task_with_its_secret(database):
     instance = database.one("AWS::RDS::DBInstance")
     variables = {each["Name"]: each["Value"] for each in container(database)["Environment"]}
     assert database.follow(variables["PGHOST"]) == (instance, "Endpoint.Address")
+    assert instance.properties["AllocatedStorage"] == "20"
+    assert instance.body["DeletionPolicy"] == "Snapshot"
+    assert variables["DATABASE_URL"] == "postgresql+psycopg://"
     login = database.one("AWS::SecretsManager::Secret").properties["GenerateSecretString"]
     assert json.loads(login["SecretStringTemplate"]) == {"username": variables["PGUSER"]}
     (secret,) = container(database)["Secrets"]

@@ -152,29 +152,57 @@ def test_four_stacks_move_to_one_and_can_still_be_destroyed(synthesized):
     assert worker_option(new, "--parking-table") == "old-worker-lot"
 
 
-def test_the_resource_policy_of_a_shared_stream_needs_its_own_removal_policy(tmp_path_factory):
+def printed_code(start):
+    """Returns the procedure's inline code that begins with ``start``."""
     page = (ROOT / "docs/operations/changing-a-consumer.md").read_text("utf-8")
-    step = page.partition("### Rename the stack")[2].partition("\n2. ")[0]
-    setting = json.loads("{" + re.search(r'`("removal".+?)`', step)[1] + "}")
-    retain = re.search(r"`(RemovalPolicies.+?)`", step)[1]
-    share = (
-        "from aws_cdk import RemovalPolicies, aws_iam\n"
-        "stream = orders.stream\n"
-        'stream.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
-    )
+    return re.search(f"`({re.escape(start)}.+?)`", page.partition("### Rename the stack")[2])[1]
 
-    def deletion_policies(lines, **settings):
-        env = 'options["env"] = {"account": "444455556666", "region": "eu-west-1"}'
 
+@pytest.fixture
+def retained(tmp_path_factory):
+    """Returns the ``DeletionPolicy`` of each resource of some kinds, in a stack with ``lines``."""
+    env = 'options["env"] = {"account": "444455556666", "region": "eu-west-1"}'
+    setting = json.loads("{" + printed_code('"removal"') + "}")
+
+    def deletion_policies(kinds, lines, **settings):
         def run(sources):
             stages = {"dev": setting | settings}
             return run_app(tmp_path_factory.mktemp("app"), sources, app_source(env), stages=stages)
 
         made = with_lines(run, tmp_path_factory.mktemp("sources"), lines)
-        kinds = ("AWS::Kinesis::Stream", "AWS::Kinesis::ResourcePolicy")
-        return [each.body.get("DeletionPolicy") for kind in kinds for each in made.of_type(kind)]
+        resources = (each for kind in kinds for each in made.of_type(f"AWS::Kinesis::{kind}"))
+        return [each.body.get("DeletionPolicy") for each in resources]
 
+    return deletion_policies
+
+
+def test_the_resource_policy_of_a_shared_stream_needs_its_own_removal_policy(retained):
+    deletion_policies = partial(retained, ("Stream", "ResourcePolicy"))
+    retain = printed_code("RemovalPolicies.of(stream)")
+    share = (
+        "from aws_cdk import RemovalPolicies, aws_iam\n"
+        "stream = orders.stream\n"
+        'stream.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
+    )
     assert deletion_policies(share) == ["RetainExceptOnCreate", None]
     assert deletion_policies(f"{share}{retain}\n") == ["Retain", "Retain"]
     # The renamed stack still synthesizes, and does not create the policy again.
     assert deletion_policies(f"{share}{retain}\n", stream_arn=STREAM) == []
+
+
+def test_a_shared_stream_consumer_is_retained_with_its_policy_and_not_created_again(retained):
+    deletion_policies = partial(retained, ("StreamConsumer", "ResourcePolicy"))
+    arn = f"{STREAM}/consumer/billing:1798156800"
+    create = named("own-fan-out").text
+    refer = f'fan_out = aws_kinesis.{printed_code("StreamConsumer.")}(self, "Shared", "{arn}")\n'
+    share = (
+        "from aws_cdk import RemovalPolicies, aws_iam\n"
+        "consumer = fan_out\n"
+        'consumer.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
+        f"{printed_code('RemovalPolicies.of(consumer)')}\n"
+        # The grant also gives the stream a resource policy.
+        f"stream = orders.stream\n{printed_code('RemovalPolicies.of(stream)')}\n"
+    )
+    apps_own = [None, None]
+    assert deletion_policies(create + share) == [*apps_own, "Retain", "Retain", "Retain"]
+    assert deletion_policies(refer + share, stream_arn=STREAM) == apps_own

@@ -1,5 +1,6 @@
 """Shows on a PostgreSQL server how a transaction that handler calls share is found and reported."""
 
+import re
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 
@@ -9,11 +10,13 @@ import psycopg2
 import pytest
 from django.db import connection as connection_of_django
 from django.db import transaction
-from sqlalchemy import NullPool, create_engine
+from psycopg_pool import ConnectionPool
+from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.orm import Session
 
 from bench.databases import HOST
 from shardlane.consumer import by_key, workers
+from tests.e2e.docs.blocks import named
 from tests.e2e.docs.database_faults import PostgreSQL
 from tests.e2e.docs.database_recipes import OrderRow, django_connected, documented_test, function_of
 from tests.support.aborted_transaction import reports
@@ -130,3 +133,18 @@ def test_worker_reports_a_connection_without_rollback(driver, shop, kinesis_work
     trial.run(90)
     assert 0 in shop.committed()
     assert len(reports(caplog)) == 2
+
+
+def test_the_workers_database_url_takes_the_rest_from_the_pg_variables(shop, monkeypatch):
+    full = make_url(shop.url("postgresql"))
+    parts = {"HOST": full.host, "PORT": full.port, "USER": full.username, "DATABASE": full.database}
+    for name, value in parts.items():
+        monkeypatch.setenv(f"PG{name}", str(value))
+    url = re.search(r'"DATABASE_URL": "(.+)"', named("worker-own-database").text)[1]
+    with create_engine(url, poolclass=NullPool).begin() as connection:
+        connection.exec_driver_sql(INSERT, {"id": 1, "cents": 100})
+    with ConnectionPool("postgresql://", open=True) as pool, pool.connection() as connection:
+        connection.execute(INSERT, {"id": 2, "cents": 100})
+    assert shop.committed() == [1, 2]
+    with pytest.raises(psycopg.ProgrammingError):
+        psycopg.connect(url)

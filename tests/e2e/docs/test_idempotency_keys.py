@@ -2,7 +2,6 @@
 
 import json
 import re
-import uuid
 from contextlib import suppress
 from types import SimpleNamespace
 
@@ -14,6 +13,7 @@ from shardlane import FailurePolicy, KeyedBatchProcessor, ParkingLot
 from shardlane.parking.operations import replace_first
 from shardlane.parking.stores import MemoryParkingStore
 from tests.e2e.docs.blocks import named
+from tests.e2e.docs.idempotency_table import create_table, pass_one_minute
 from tests.shardlane.consumer.processes.local_services import local_services
 from tests.support.entries import Context, entry, reported
 from tests.support.packed import packed
@@ -75,14 +75,7 @@ def services():
 
 @pytest.fixture
 def table(services):
-    table = f"seen-{uuid.uuid4()}"
-    services.dynamodb.create_table(
-        TableName=table,
-        BillingMode="PAY_PER_REQUEST",
-        KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
-        AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "S"}],
-    )
-    return table
+    return create_table(services.dynamodb)
 
 
 @pytest.fixture
@@ -220,15 +213,6 @@ def test_the_guide_prints_the_keys_that_are_tested():
 
 class TimedOut(BaseException):
     """Ends a call without any cleanup by Powertools, as a timeout does."""
-
-
-def pass_one_minute(dynamodb, table):
-    """Moves the stored deadlines, because Powertools reads the system clock."""
-    for item in dynamodb.scan(TableName=table)["Items"]:
-        for name, minute in (("expiration", 60), ("in_progress_expiration", 60_000)):
-            if name in item:
-                item[name] = {"N": str(int(item[name]["N"]) - minute)}
-        dynamodb.put_item(TableName=table, Item=item)
 
 
 @pytest.mark.filterwarnings("ignore:Couldn't determine the remaining time")

@@ -64,7 +64,9 @@ class KeyedBatchProcessor(BasePartialBatchProcessor):
             whole record (``KinesisDataStreamRecord``), the handler receives the model instead.
             A JSON payload can be UTF-8, UTF-16 or UTF-32, with or without a byte order mark.
         raise_on_entire_batch_failure: Raise Powertools' ``BatchProcessingError`` when a failure
-            leaves every record of the batch unsettled.
+            leaves every record of the batch unsettled. With bisecting, each failing record uses all
+            its retries, so a run of bad records can block the shard until healthy records are
+            discarded or expire.
         workers: The number of concurrent handler calls, 1 to 256. One worker runs on the calling
             thread. More run on threads, or as tasks if the handler is async. The handler must then
             be thread-safe, and its calls must not share a database connection. See
