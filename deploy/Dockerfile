@@ -25,8 +25,7 @@ RUN if [ -n "$REQUIREMENTS" ]; then \
 # The task runs as another user, who must be able to read the handler despite the local umask.
 RUN chmod -R a+rX /app
 # Some packages look up the user's name, or write a cache to its home.
-RUN groupadd --gid 65532 worker && \
-    useradd --uid 65532 --gid 65532 --home-dir /tmp --no-create-home --no-log-init --shell /usr/sbin/nologin worker
+RUN echo "worker:x:65532:65532::/tmp:/usr/sbin/nologin" >> /etc/passwd && echo "worker:x:65532:" >> /etc/group
 # ECS gives a task's volume the owner and permissions of a folder that the image declares as a VOLUME.
 RUN chown 65532:65532 /tmp && chmod 1777 /tmp
 VOLUME ["/tmp"]
