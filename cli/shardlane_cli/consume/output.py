@@ -36,6 +36,10 @@ def keep_lines_whole() -> None:
             and stream.write_through
         ):
             stream.reconfigure(line_buffering=True, write_through=False)
+            if sys.version_info < (3, 13):
+                # Older versions can lose another thread's text when this buffer overflows. See
+                # https://github.com/python/cpython/issues/119506
+                stream._CHUNK_SIZE = 1 << 20  # type: ignore[attr-defined]
             status = os.fstat(stream.fileno())
             _serialize_writes(stream.buffer, locks[status.st_dev, status.st_ino])
 
@@ -45,8 +49,9 @@ def _serialize_writes(file: io.FileIO, lock: threading.RLock) -> None:
     write, pid = file.write, os.getpid()
 
     def write_in_turn(data: bytes) -> int:
-        # During the interpreter's exit and in a forked child, the lock's holder no longer runs.
-        if sys.is_finalizing() or os.getpid() != pid:
+        # The command ends with an empty write, which must not wait for a blocked handler. During
+        # the interpreter's exit and in a forked child, the lock's holder no longer runs.
+        if not data or sys.is_finalizing() or os.getpid() != pid:
             return write(data)
         with lock:
             return write(data)
@@ -65,8 +70,8 @@ def configure_logging(level: str) -> None:
 def _is_written_by_powertools(logger: logging.Logger | None) -> bool:
     """Returns whether the logger or one of its parents is a Powertools ``Logger``.
 
-    Powertools keeps its messages only from the root handlers that exist when it creates a logger,
-    and the handler's module is imported before the command's root handler is added.
+    Such a logger has its own handler. Powertools filters its messages out of the root handlers
+    that exist when it is created, but the command adds its root handler later.
     """
     if logger is None:
         return False

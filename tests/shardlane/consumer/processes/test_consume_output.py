@@ -36,6 +36,20 @@ if os.fork() == 0:
     os._exit(0)
 os.wait()
 """
+LONG_AND_UNFINISHED_LINES = """
+import threading, time
+from shardlane_cli.consume.output import keep_lines_whole
+
+def report():
+    for _ in range(100):
+        print("x" * 9_000)
+        print("storing", end=" ")
+        time.sleep(0.0005)
+
+keep_lines_whole()
+for _ in range(8):
+    threading.Thread(target=report).start()
+"""
 EXIT = """
 class Finalized:
     def __del__(self, write=os.write, stream=sys.stdout):
@@ -127,6 +141,18 @@ def test_a_second_signal_ends_a_process_whose_output_is_blocked(services, name):
         assert any(b"send the signal again" in line for line in worker.stderr)
         worker.terminate()
         assert worker.wait() == 130
+
+
+def test_a_stop_ends_after_its_drain_although_a_call_is_blocked_in_print(services, name):
+    with consume(services, *options(services, name, "flood"), "--drain", "0.2") as worker:
+        assert worker.stdout.read(1) == b"x"
+        worker.terminate()
+        assert worker.wait() == 1
+
+
+def test_long_lines_lose_no_text_of_other_threads():
+    with piped("-c", LONG_AND_UNFINISHED_LINES) as process:
+        assert Counter(process.stdout.read()) == Counter((b"x" * 9_000 + b"\nstoring ") * 800)
 
 
 @pytest.mark.parametrize("ending", [FORK, EXIT], ids=["fork", "exit"])
