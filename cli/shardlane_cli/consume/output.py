@@ -63,19 +63,28 @@ def configure_logging(level: str) -> None:
     """Sends the log to standard error, unless the handler's module has configured logging."""
     log = logging.StreamHandler()
     log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
-    log.addFilter(lambda record: not _is_written_by_powertools(logging.getLogger(record.name)))
+    log.addFilter(
+        lambda record: not _is_written_by_powertools(logging.getLogger(record.name), record.levelno)
+    )
     logging.basicConfig(level=level.upper(), handlers=[log])
 
 
-def _is_written_by_powertools(logger: logging.Logger | None) -> bool:
-    """Returns whether the logger or one of its parents is a Powertools ``Logger``.
+def _is_written_by_powertools(logger: logging.Logger | None, level: int) -> bool:
+    """Returns whether the logger or one of its parents is a Powertools ``Logger`` whose handlers
+    take care of messages of this level.
 
-    Such a logger has its own handler. Powertools filters its messages out of the root handlers
-    that exist when it is created, but the command adds its root handler later.
+    Powertools filters its messages out of the root handlers that exist when it is created, but the
+    command adds its root handler later. A ``dictConfig`` can remove or replace Powertools' handler.
     """
     if logger is None:
         return False
-    return hasattr(logger, "powertools_handler") or _is_written_by_powertools(logger.parent)
+    if hasattr(logger, "powertools_handler") and any(
+        handler is logger.powertools_handler
+        or (level >= handler.level and not isinstance(handler, logging.NullHandler))
+        for handler in logger.handlers
+    ):
+        return True
+    return _is_written_by_powertools(logger.parent, level)
 
 
 class _EscapingFormatter(logging.Formatter):
@@ -87,7 +96,9 @@ class _EscapingFormatter(logging.Formatter):
 
 
 def print_message(text: str) -> None:
-    print(f"shardlane: {printable(text)}", file=sys.stderr, flush=True)
+    """Prints to standard error, and ignores a failed write so that signals keep working."""
+    with contextlib.suppress(OSError):
+        print(f"shardlane: {printable(text)}", file=sys.stderr, flush=True)
 
 
 async def print_status_periodically(subscription: Any, args: argparse.Namespace) -> None:

@@ -27,10 +27,10 @@ def handle_signals(subscription: Subscription, redrive: asyncio.Event) -> Iterat
     loop, pid, is_stopping = asyncio.get_running_loop(), os.getpid(), False
 
     def stop() -> None:
+        subscription.stop()
         print_message(
             "stopping after running handlers finish; send the signal again to exit immediately"
         )
-        subscription.stop()
 
     def handle(signal_number: int, _: object) -> None:
         nonlocal is_stopping

@@ -1,9 +1,11 @@
 """Handlers that print and log, for ``shardlane consume``."""
 
+import json
 import logging
 import os
 import sys
 import time
+from logging.config import dictConfig
 
 from aws_lambda_powertools import Logger
 from aws_lambda_powertools.metrics import single_metric
@@ -18,6 +20,8 @@ LOGGERS = {
 }
 if os.environ.get("BASIC_CONFIG"):
     logging.basicConfig(level="INFO", format="own %(message)s")
+if configuration := os.environ.get("DICT_CONFIG"):
+    dictConfig(json.loads(configuration))
 
 
 def log(record):
@@ -43,6 +47,13 @@ def print_and_hang(record):
     print("unfinished", end="")
     note(record)
     time.sleep(3600)
+
+
+def wait_for_input(record):
+    """Prints a line, and finishes once the test has written one."""
+    print("waiting", flush=True)
+    input()
+    note(record)
 
 
 def flood(record):

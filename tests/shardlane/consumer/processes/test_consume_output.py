@@ -1,25 +1,19 @@
 """What ``shardlane consume`` does with the lines that its handler prints and logs."""
 
 import json
-import os
 import re
 import signal
 import subprocess
-import sys
-import threading
 from collections import Counter
-from contextlib import contextmanager
 from functools import partial
 
 import pytest
 
-from shardlane_lab.experiment.process import local_environment
-from tests.shardlane.consumer.processes.consumer_process import PATIENCE_S
+from tests.shardlane.consumer.processes.piped_process import consume, piped
 
 pytestmark = pytest.mark.long("it runs workers in real time")
 
 MODULE = "tests.shardlane.consumer.processes.talkative"
-UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
 RECORDS = 40
 WHILE_A_THREAD_WRITES = """
 import os, sys, threading
@@ -64,29 +58,6 @@ def options(services, stream, handler, records=1):
     services.create_stream(stream, shards=2)
     services.put(stream, *((str(number), f"key-{number % 16}") for number in range(records)))
     return stream, "--start", "horizon", "--handler", f"{MODULE}:{handler}"
-
-
-@contextmanager
-def piped(*arguments, variables=(), stderr=subprocess.PIPE):
-    """Runs Python with unbuffered pipes, and kills it if it hangs."""
-    command = [sys.executable, "-W", "ignore", *arguments]
-    environment = local_environment(dict(variables) | UNBUFFERED)
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": stderr}
-    with subprocess.Popen(
-        command, env=environment, bufsize=0, start_new_session=True, **pipes
-    ) as process:
-        timer = threading.Timer(PATIENCE_S, os.killpg, [process.pid, signal.SIGKILL])
-        timer.start()
-        try:
-            yield process
-        finally:
-            timer.cancel()
-            process.kill()
-
-
-def consume(services, *arguments, **options):
-    command = ("-m", "shardlane_cli.main", "consume", *arguments)
-    return piped(*command, variables=services.variables, **options)
 
 
 @pytest.mark.parametrize(("policy", "source"), [("stop", "polling"), ("park", "efo:billing")])
@@ -186,3 +157,23 @@ def test_a_module_that_configures_logging_keeps_its_configuration(services, star
     assert as_json == ["parent", "child", "late"]
     assert as_text == ["parent", "child", "orphan", "standard"]
     assert "own message of standard\n" in said
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        None,
+        {"class": "logging.StreamHandler"},
+        {"class": "logging.StreamHandler", "level": "ERROR"},
+        {"class": "logging.NullHandler"},
+    ],
+    ids=["no handler", "another handler", "a handler for errors", "a null handler"],
+)
+def test_each_message_appears_once_after_dictconfig_has_removed_powertools_handler(
+    services, start, name, handler
+):
+    handlers = {"own": handler} if handler else {}
+    configuration = {"version": 1, "disable_existing_loggers": False, "handlers": handlers}
+    configuration["loggers"] = {"shard": {"level": "INFO", "handlers": list(handlers)}}
+    as_json, as_text, _ = logged(start, services, name, DICT_CONFIG=json.dumps(configuration))
+    assert (as_json, as_text) == (["late"], ["parent", "child", "orphan", "standard"])
