@@ -231,7 +231,7 @@ def add_demo(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         "demo",
         help="compare the latency of four consumer types on this machine",
         description="Runs both rounds of a published latency measurement on this machine, then "
-        "simulates how one bad record affects other keys. Prints a summary and writes an HTML "
+        "simulates how one failing key affects other keys. Prints a summary and writes an HTML "
         "report. No AWS account is needed.",
     )
     parser.add_argument(

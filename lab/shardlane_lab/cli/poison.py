@@ -1,4 +1,4 @@
-"""``shardlane-lab poison``: what a bad record does to other keys under each failure policy."""
+"""``shardlane-lab poison``: what one failing key does to other keys under each failure policy."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def add_poison(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     parser = commands.add_parser(
         "poison",
         help="compare how failures affect shardlane and Powertools",
-        description="Simulates a failing key on one shard in virtual time, and compares shardlane "
-        "with Powertools' BatchProcessor, with and without bisecting. Use --incident to simulate "
-        "a larger failure, an unreliable sink or a large stream instead.",
+        description="Simulates one failing key on one shard in virtual time, and compares "
+        "shardlane with Powertools' BatchProcessor, with and without bisecting. Use --incident to "
+        "simulate a larger failure, an unreliable sink or a large stream instead.",
     )
     add = parser.add_argument
     add(

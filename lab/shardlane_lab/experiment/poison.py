@@ -22,7 +22,7 @@ from shardlane_lab.incidents.simulation import (
 from shardlane_lab.metric import percentile
 
 Policy = Literal["none", "park", "stop", "powertools", "remedy"]
-"""The configurations that are compared. ``none`` is the ``park`` policy without a poison record.
+"""The configurations that are compared. ``none`` is the ``park`` policy without a failing key.
 ``powertools`` is Powertools' ``BatchProcessor``. ``remedy`` is ``BatchProcessor`` with the commonly
 recommended mapping settings: bisection, a few retries and an on-failure destination."""
 

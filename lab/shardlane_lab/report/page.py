@@ -79,7 +79,7 @@ def template(name: str) -> Callable[..., str]:
 def page_report(runs: Sequence[RunFigures], poison: PoisonFigures | None = None) -> str:
     names = short_names([run.record for run in runs])
     return template("page.html")(
-        title=", ".join([*names, *(["one bad record"] if poison else [])]),
+        title=", ".join([*names, *(["one failing key"] if poison else [])]),
         titles=[run_title(name, run.record) for name, run in zip(names, runs, strict=True)],
         finding=finding(runs),
         delivery=delivery(runs),

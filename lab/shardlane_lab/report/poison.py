@@ -94,7 +94,7 @@ class PoisonFigures:
     seed: int
     setting: PoisonSetting
     policies: tuple[PolicyFigures, ...]
-    """The results of each policy, starting with the baseline that has no poison record."""
+    """The results of each policy, starting with the baseline that has no failing key."""
 
 
 def poison_figures(
@@ -180,7 +180,7 @@ def read_poison(folder: Path) -> PoisonFigures:
 def poison_finding(figures: PoisonFigures) -> str:
     results = {result.policy: result for result in figures.policies}
     return (
-        f"In a simulation, one bad record delayed {results['park'].keys_held_up} keys with "
+        f"In a simulation, one failing key delayed {results['park'].keys_held_up} keys with "
         f"the shardlane park policy and {count_text(results['powertools'].held_up)} "
         "with Powertools."
     )
@@ -230,7 +230,7 @@ def poison_table(figures: PoisonFigures) -> Table:
     ]
     return Table(
         name="poison",
-        title="Effect of one bad record on the other keys",
+        title="Effect of one failing key on the other keys",
         columns=(
             *("consumer", f"keys delayed ≥ {HELD_UP_MS / 1000:.0f} s", "healthy p99 ms"),
             *("duplicates" if has_total else "repeated records", "discarded", "out of order"),

@@ -64,7 +64,7 @@ def _summarize_poison(poison: PoisonFigures) -> str:
 
 
 def short_report(runs: Sequence[RunFigures], poison: PoisonFigures) -> str:
-    """The demo's summary: the latency comparison, then the effect of one bad record."""
+    """The demo's summary: the latency comparison, then the effect of one failing key."""
     names = short_names([run.record for run in runs])
     grid = Grid(box=SIMPLE_HEAD, pad_edge=False, show_edge=False)
     grid.add_column("latency p50 / p99", no_wrap=True)

@@ -109,22 +109,30 @@ def finding(runs: Sequence[RunFigures]) -> str:
                 f"{duration_text(run.by_kind[kind].p50)} with {_READERS[kind]}"
                 for kind in _MAPPINGS
             )
-            return f"Median latency: {', '.join(medians)}"
+            return _format_headline(", ".join(medians), run)
     ranking = sorted(
         (
-            (_describe_reader(kind, run), latency)
+            (latency.p50, _describe_reader(kind, run), run)
             for run in runs
             for kind, latency in run.by_kind.items()
         ),
-        key=lambda pair: pair[1].p50,
+        key=lambda entry: entry[0],
     )
     if not ranking:
         return "No consumer received a record."
-    (fastest, best_latency), (slowest, worst_latency) = ranking[0], ranking[-1]
-    low, high = duration_text(best_latency.p50), duration_text(worst_latency.p50)
+    (low_ms, fastest, fastest_run), (high_ms, slowest, slowest_run) = ranking[0], ranking[-1]
+    low, high = duration_text(low_ms), duration_text(high_ms)
     if fastest != slowest:
-        return f"Median latency: {low} with {fastest}, {high} with {slowest}"
-    return f"Median latency: {low if low == high else f'{low} to {high}'} with {fastest}"
+        text = f"{low} with {fastest}, {high} with {slowest}"
+    else:
+        text = f"{low if low == high else f'{low} to {high}'} with {fastest}"
+    return _format_headline(text, fastest_run, slowest_run)
+
+
+def _format_headline(medians: str, *quoted_runs: RunFigures) -> str:
+    """Returns the headline, marked as simulated unless all of its figures were measured on AWS."""
+    is_measured = all(run.record.target == "aws" for run in quoted_runs)
+    return f"Median latency: {medians}{'' if is_measured else ' (simulated)'}"
 
 
 def _describe_reader(kind: Kind, run: RunFigures) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -212,9 +213,11 @@ def test_worker_gauges_are_sorted_by_time_and_summarized() -> None:
 def test_finding_compares_the_fastest_consumer_with_the_slowest() -> None:
     samples = [*many(10, FAN_OUT, 68.3), *many(10, STANDARD, 525), *many(10, POLLER, 161)]
     assert finding([figures(run(samples, STANDARD, FAN_OUT, POLLER))]) == (
-        "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling"
+        "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling (simulated)"
     )
-    assert finding([figures(run(many(10)))]) == ("Median latency: 0.10 s with 1 boto3 poller")
+    assert finding([figures(run(many(10)))]) == (
+        "Median latency: 0.10 s with 1 boto3 poller (simulated)"
+    )
     assert finding([figures(run([]))]) == "No consumer received a record."
 
 
@@ -224,8 +227,35 @@ def test_the_finding_compares_the_lambda_mappings_of_the_first_round():
         return figures(run([*samples, *many(10, POLLER, poller_ms)], STANDARD, FAN_OUT, POLLER))
 
     assert finding([round_of(525, 20), round_of(900, 3_000)]) == (
-        "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling"
+        "Median latency: 68 ms with Lambda fan-out, 0.53 s with Lambda polling (simulated)"
     )
+
+
+def test_the_finding_is_marked_as_simulated_unless_every_quoted_run_is_from_aws():
+    def measured(target, latency_ms, *consumers):
+        samples = [each for consumer in consumers for each in many(1, consumer, latency_ms)]
+        return figures(run(samples, *consumers, target=target))
+
+    def headline(*runs):
+        return finding(runs).removeprefix("Median latency: ")
+
+    aws, local, simulated = (
+        measured(target, 70, FAN_OUT, STANDARD) for target in ("aws", "local", "simulated")
+    )
+    both = "70 ms with Lambda fan-out, 70 ms with Lambda polling"
+    assert headline(aws) == headline(aws, local) == both
+    assert headline(measured("local", 10, POLLER), aws) == both
+    assert headline(local) == headline(simulated) == headline(local, aws) == f"{both} (simulated)"
+
+    # Without both mappings in one run, the headline quotes the fastest and the slowest consumer.
+    for slowest, text in (
+        (POLLER, "20 ms with Lambda fan-out, 90 ms with 1 boto3 poller"),
+        (FAN_OUT, "20 ms to 90 ms with Lambda fan-out"),
+    ):
+        for first, last in product(("aws", "local"), repeat=2):
+            runs = measured(first, 20, FAN_OUT), measured(last, 90, slowest)
+            expected = text if first == last == "aws" else f"{text} (simulated)"
+            assert headline(*runs) == headline(measured("local", 50, STANDARD), *runs) == expected
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.long("it draws whole reports")
 
 GOLDEN = Path(__file__).with_name("report.html")
 """The snapshot of the report, without plots. To update it, delete it and run these tests."""
-HEADLINE = r"Median latency: \d+ ms with Lambda fan-out, [\d.]+ s with Lambda polling"
+HEADLINE = r"Median latency: \d+ ms with Lambda fan-out, [\d.]+ s with Lambda polling \(simulated\)"
 
 
 @pytest.fixture(scope="module")
@@ -87,6 +87,14 @@ def test_a_page_of_one_folder_has_its_own_headline_and_no_broken_link(
     (found,) = re.findall("<h1>(.*)</h1>", page)
     assert found.startswith(headline)
     assert set(re.findall(r'<a href="#([\w-]+)"', page)) <= set(re.findall(r'id="([\w-]+)"', page))
+
+
+def test_every_format_marks_the_simulation_and_names_the_failing_key(folders, page, capsys):
+    texts = [said(capsys, *folders, *options) for options in ([], ["--markdown"], ["--json"])]
+    for text in (page, *texts):
+        assert re.search(HEADLINE, text)
+        assert "In a simulation, one failing key delayed" in text
+        assert "bad record" not in text.lower()
 
 
 def test_the_page_is_well_formed_and_loads_nothing(page: str) -> None:
@@ -214,3 +222,4 @@ def test_readme_image_is_a_self_contained_svg_with_a_dark_mode(committed: bool) 
     assert {each.tag.split("}")[1] for each in root.iter()}.isdisjoint({"script", "image"})
     assert all(name in text for name in ("park", "stop", "Powertools", "bisect"))
     assert "prefers-color-scheme: dark" in text
+    assert root.attrib["aria-label"].startswith("In a simulation, one failing key delayed")
