@@ -63,28 +63,27 @@ def configure_logging(level: str) -> None:
     """Sends the log to standard error, unless the handler's module has configured logging."""
     log = logging.StreamHandler()
     log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
-    log.addFilter(
-        lambda record: not _is_written_by_powertools(logging.getLogger(record.name), record.levelno)
-    )
+    log.addFilter(lambda record: not _is_powertools_duplicate(record))
     logging.basicConfig(level=level.upper(), handlers=[log])
 
 
-def _is_written_by_powertools(logger: logging.Logger | None, level: int) -> bool:
-    """Returns whether the logger or one of its parents is a Powertools ``Logger`` whose handlers
-    take care of messages of this level.
+def _is_powertools_duplicate(record: logging.LogRecord) -> bool:
+    """Returns whether a message is from a Powertools ``Logger`` and has reached another handler.
 
     Powertools filters its messages out of the root handlers that exist when it is created, but the
     command adds its root handler later. A ``dictConfig`` can remove or replace Powertools' handler.
     """
-    if logger is None:
-        return False
-    if hasattr(logger, "powertools_handler") and any(
-        handler is logger.powertools_handler
-        or (level >= handler.level and not isinstance(handler, logging.NullHandler))
-        for handler in logger.handlers
-    ):
-        return True
-    return _is_written_by_powertools(logger.parent, level)
+    logger, handlers, powertools_handlers = logging.getLogger(record.name), [], []
+    while logger.parent is not None:
+        handlers += logger.handlers
+        if hasattr(logger, "powertools_handler"):
+            powertools_handlers.append(logger.powertools_handler)
+        logger = logger.parent
+    return bool(powertools_handlers) and any(
+        handler in powertools_handlers
+        or (record.levelno >= handler.level and not isinstance(handler, logging.NullHandler))
+        for handler in handlers
+    )
 
 
 class _EscapingFormatter(logging.Formatter):

@@ -160,20 +160,27 @@ def test_a_module_that_configures_logging_keeps_its_configuration(services, star
 
 
 @pytest.mark.parametrize(
-    "handler",
+    "handlers",
     [
-        None,
-        {"class": "logging.StreamHandler"},
-        {"class": "logging.StreamHandler", "level": "ERROR"},
-        {"class": "logging.NullHandler"},
+        {},
+        {"shard": ["console"]},
+        {"shard": ["errors", "null"]},
+        {"shard.tests.shardlane.consumer.processes.talkative": ["console"]},
     ],
-    ids=["no handler", "another handler", "a handler for errors", "a null handler"],
+    ids=["no handler", "another handler", "handlers that omit it", "a handler of the child"],
 )
 def test_each_message_appears_once_after_dictconfig_has_removed_powertools_handler(
-    services, start, name, handler
+    services, start, name, handlers
 ):
-    handlers = {"own": handler} if handler else {}
-    configuration = {"version": 1, "disable_existing_loggers": False, "handlers": handlers}
-    configuration["loggers"] = {"shard": {"level": "INFO", "handlers": list(handlers)}}
+    configuration = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {
+            "console": {"class": "logging.StreamHandler"},
+            "errors": {"class": "logging.StreamHandler", "level": "ERROR"},
+            "null": {"class": "logging.NullHandler"},
+        },
+        "loggers": {"shard": {}} | {key: {"handlers": value} for key, value in handlers.items()},
+    }
     as_json, as_text, _ = logged(start, services, name, DICT_CONFIG=json.dumps(configuration))
     assert (as_json, as_text) == (["late"], ["parent", "child", "orphan", "standard"])
