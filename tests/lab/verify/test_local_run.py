@@ -12,6 +12,7 @@ import pytest
 from shardlane_lab.aws.assembly import read_stacks
 from shardlane_lab.aws.template import read_assembly
 from shardlane_lab.verify.checks import ASSUMPTIONS, ONLY_AWS, ONLY_FULL
+from shardlane_lab.verify.plan import Plan
 from shardlane_lab.verify.report import PASSED, report, statuses
 from tests.lab.verify.runs import NAME, run, synthesized
 
@@ -56,3 +57,13 @@ def test_the_only_stack_retains_nothing_and_has_its_own_assets(folder):
     for outlives in ("CreateLogGroup", "BasicExecutionRole", 'RecoveryEnabled": true', "Export"):
         assert outlives not in text
     assert 'DeletionProtectionEnabled": true' not in text
+
+
+def test_no_function_of_the_full_plan_exceeds_the_memory_limit_of_a_new_account(tmp_path):
+    (stack,) = read_stacks(synthesized(tmp_path, Plan()))
+    sizes_mb = [
+        resource["Properties"]["MemorySize"]
+        for resource in stack.resources.values()
+        if resource["Type"] == "AWS::Lambda::Function"
+    ]
+    assert max(sizes_mb) <= 512
