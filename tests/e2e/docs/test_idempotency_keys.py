@@ -163,6 +163,15 @@ def test_only_the_payload_id_recognizes_the_original_of_a_corrected_record(deplo
     assert app.billed == billed
 
 
+@pytest.mark.parametrize("policy", ["stop", "park"])
+@pytest.mark.parametrize("source", ["standard", "efo"])
+@pytest.mark.parametrize(("key", "repeated"), [(EVENT_ID, NUMBERS[1::2]), (PAYLOAD_ID, [])])
+def test_only_the_payload_id_recognizes_resent_records(deploy, key, repeated, source, policy):
+    app, trial = deploy(key, source, policy)
+    fail_and_recover(app, trial, map(payload, NUMBERS + NUMBERS[1::2]))
+    assert app.billed == NUMBERS + repeated
+
+
 def test_a_republished_correction_needs_a_new_id(deploy):
     app, trial = deploy(PAYLOAD_ID)
     trial.put_all(
