@@ -40,7 +40,7 @@ class Lot(MemoryParkingStore):
     def park_first(self, key: ParkedKey, record: Parked, owner: OwnerCheck | None = None) -> First:
         answer = super().park_first(key, record, owner)
         if answer in (First.PARKED, First.ALREADY_PARKED):
-            self._told([record])
+            self._accepted([record])
         return answer
 
     def park_behind(
@@ -48,8 +48,13 @@ class Lot(MemoryParkingStore):
     ) -> Behind:
         answer = super().park_behind(consumer, hash_, records, owner)
         if not answer.lifted and not answer.not_owner:
-            self._told(records)
+            self._accepted(records)
         return answer
+
+    def _accepted(self, records: Sequence[Parked]) -> None:
+        self._told(records)
+        for record in records:
+            self._ledger.check_parking(int(record.data))
 
     def _told(self, records: Sequence[Parked]) -> None:
         for each in records:

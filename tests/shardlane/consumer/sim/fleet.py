@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 
-from shardlane import Backoff, Drop, FailurePolicy, PartialFailure, Record
+from shardlane import Backoff, Drop, FailurePolicy, Park, PartialFailure, Record
 from shardlane.consumer.channel.core import HeldRecord
 from shardlane.consumer.channel.plan import WorkerPlan, by_key, workers
 from shardlane.consumer.config import Bounds, Environment, Tuning
@@ -294,7 +294,7 @@ class SimulatedMachine:
     async def _handle(self, record: Record) -> None:
         number = self._started(record)
         self._services.ledger.reached(self.name, number)
-        await self._take_time(self._trouble.takes_s(number))
+        await self._take_time([record], self._trouble.takes_s(number))
         if self._trouble.fails(number):
             raise RuntimeError("trouble")
         self._settled(number)
@@ -306,7 +306,7 @@ class SimulatedMachine:
             self._services.ledger.breach(f"{self.name} has {keys & running} in two running calls")
         running |= keys
         try:
-            await self._take_time(max(map(self._trouble.takes_s, numbers)) / 4)
+            await self._take_time(records, max(map(self._trouble.takes_s, numbers)) / 4)
         finally:
             running -= keys
         if self._setting.partial:
@@ -319,10 +319,21 @@ class SimulatedMachine:
             self._services.ledger.reached(self.name, number)
             self._settled(number, may_drop=False)
 
-    async def _take_time(self, takes_s: float) -> None:
+    async def _take_time(self, records: Sequence[Record], takes_s: float) -> None:
         takes_s = max(takes_s, self._services.call_s)
         self._liveness.note_call(takes_s)
-        await asyncio.sleep(takes_s)
+        try:
+            await asyncio.sleep(takes_s)
+        except asyncio.CancelledError:
+            if not self._fails_late(records):
+                raise
+            asyncio.current_task().uncancel()  # The call continues, as it would in a thread.
+        if self._fails_late(records):
+            await asyncio.sleep(self._setting.fails_late_s)
+            raise Park("late")
+
+    def _fails_late(self, records: Sequence[Record]) -> bool:
+        return self._setting.fails_late_s is not None and any(x.lease_lost for x in records)
 
     def _accept_part(self, records: Sequence[Record]) -> None:
         """Accept some records, and raise ``PartialFailure`` for those that are rejected.

@@ -85,6 +85,8 @@ class Setting:
     unique_keys: bool = False
     handler_timeout_s: float | None = None
     """If a call exceeds this timeout, the run ends but the call continues."""
+    fails_late_s: float | None = None
+    """If set, a call that loses its lease runs for this much longer, and then raises ``Park``."""
     checks_liveness: bool = False
     """Whether ``Liveness`` watches each run. Its timers would change the ``basic`` histories."""
     is_large: bool = False
@@ -151,6 +153,29 @@ def drawn(seed: int) -> History:
         events.append(Event(at_s + speeds.uniform(0, 3), "stop", speeds.choice(MACHINES)))
     events += _silent_stops(Random(f"{seed}/stops"), events)
     return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)))
+
+
+def regained(seed: int) -> History:
+    """Return a history in which calls lose their lease, and may fail after it has returned."""
+    random = Random(f"{seed}/regained")
+    setting = replace(
+        _setting(random, parks=True),
+        conflicts=random.random() < 0.5,
+        partial=random.random() < 0.5,
+        unique_keys=random.random() < 0.5,
+        fails_late_s=random.uniform(10, 30),
+    )
+    slow_s = random.uniform(4, 8)
+    events = [
+        Event(0, "start", "m1"),
+        Event(slow_s, "speed", for_s=15),
+        Event(slow_s + 3, "speed"),
+        Event(slow_s + 3, random.choice(["cut", "freeze"]), "m1", for_s=random.uniform(13, 18)),
+        Event(slow_s + 4, "start", "m2"),
+        Event(slow_s + random.uniform(18, 24), "stop", "m2"),
+        *(_event(random) for _ in range(random.randint(0, 3))),
+    ]
+    return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)), active_s=60.0)
 
 
 def busy(seed: int) -> History:

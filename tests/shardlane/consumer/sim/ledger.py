@@ -138,6 +138,15 @@ class Ledger(ledger.Ledger):
         self.parkings += 1
         self._done_since_seek[self.puts[number].shard_id].add(number)
 
+    def check_parking(self, number: int) -> None:
+        """Check that a record that is being parked is ahead of its shard's stored checkpoint.
+
+        Otherwise, its redrive could follow later records of its key.
+        """
+        put = self.puts[number]
+        if _has_passed(row := self.rows[put.shard_id], put):
+            self.breach(f"{number} was parked at or behind the checkpoint: {_brief(row)}")
+
     def noted(self, line: str) -> None:
         """Add a line to the trace that explains a breach."""
         self._note(line)
@@ -208,14 +217,7 @@ class Ledger(ledger.Ledger):
         while at < len(puts) and (puts[at].number in done or not self.is_wanted(puts[at])):
             at += 1
         self._done_of_shard[shard_id] = at
-        if at == len(puts):
-            return None
-        first, checkpoint = puts[at], row.checkpoint
-        passed = checkpoint.is_end or (
-            checkpoint.is_number
-            and (first.sequence, first.sub) <= (int(checkpoint.value), checkpoint.sub)
-        )
-        return first if passed else None
+        return puts[at] if at < len(puts) and _has_passed(row, puts[at]) else None
 
     # --- reading and memory -----------------------------------------------------------------
 
@@ -261,6 +263,14 @@ class Ledger(ledger.Ledger):
         if self.first_breach is None and not self._closed:
             self.first_breach = f"at {self._now_s():.3f} s: {why}"
             self.on_breach()
+
+
+def _has_passed(row: Lease, put: Put) -> bool:
+    """Return whether the record is at or behind the lease's checkpoint."""
+    checkpoint = row.checkpoint
+    return checkpoint.is_end or (
+        checkpoint.is_number and (put.sequence, put.sub) <= (int(checkpoint.value), checkpoint.sub)
+    )
 
 
 def _brief(row: Lease | None) -> str:

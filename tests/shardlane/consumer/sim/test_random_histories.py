@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.shardlane.consumer.sim.history import basic, drawn, large_fleet
+from tests.shardlane.consumer.sim.history import basic, drawn, large_fleet, regained
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.soak import history_of
 from tests.shardlane.consumer.sim.world import Result, play
@@ -37,6 +37,11 @@ def test_random_histories_keep_the_contract(first: int) -> None:
 def test_a_fleet_that_starts_on_large_records_keeps_the_contract_and_becomes_even(seed):
     breach = breach_of(large_fleet(seed))
     assert breach is None, breach
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3, 6, 8, 15, 19])
+def test_calls_that_fail_after_their_lease_has_returned_keep_the_contract(seed):
+    assert play(regained(seed)).breach is None, breach_of(regained(seed))
 
 
 FOUND = {

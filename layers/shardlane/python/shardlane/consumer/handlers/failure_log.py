@@ -71,6 +71,15 @@ class FailureLog:
                 message, str(call[0]), len(call) - 1, self._format_details(reason, error, None)
             )
 
+    def report_late_failure(self, delivery: Delivery, error: Exception) -> None:
+        """Log an error that no policy will report, because the record's shard is closed."""
+        message = "%s failed after its lease ended or after a seek, so no policy applies: %s"
+        reason = self._policies.reason(error)
+        details = self._format_details(reason, error, delivery.first_error)
+        has_new_traceback = details != reason
+        if self._is_warning_due(message) or has_new_traceback:
+            _log.warning(message, str(delivery), details)
+
     def report_recovery(self, deliveries: Sequence[Delivery], error: Exception) -> None:
         """Log and count a successful retry.
 

@@ -9,7 +9,7 @@ of unsettled records.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import inf
 
@@ -123,6 +123,8 @@ class WorkerFailures:
             # this batch have run.
             if delivery.shard.is_redrive or (delivery.order_key in cleared and not delivery.parked):
                 accepted.append(delivery)
+            elif delivery.shard.closed:
+                accepted.append(delivery)  # The final ``confirm`` releases these records together.
             elif self._channel.confirm([delivery]) and await self._passes_key_check(
                 delivery, batch
             ):
@@ -185,26 +187,36 @@ class WorkerFailures:
         if result.has_overtaken:
             self.log.warn(OVERTAKEN_WARNING)
         self._settle_handled([call[index] for index in result.handled])
-        # Leave records to their shard's next owner if the shard is stopping and will not retry
-        # them. Release them together, because thousands of separate releases would block the event
-        # loop.
-        failed = (call[index] for index in result.failed)
-        self._channel.release(
-            *(
-                delivery
-                for delivery in failed
-                if delivery.is_left_behind and not delivery.shard.is_redrive
-            )
-        )
+        failed = {call[index]: error for index, error in result.failed.items()}
+        self._release_left_behind(failed)
         self._limit_state.credit.prepay_rejected_records(
-            (record_id(snapshot(call[index])) for index in result.failed), len(result.handled)
+            (record_id(snapshot(delivery)) for delivery in failed), len(result.handled)
         )
         due_s: _RetryTimes = {}
-        for index, error in result.failed.items():
-            if not call[index].is_finished:
-                await self.finish(call[index], error, due_s)
+        for delivery, error in list(failed.items()):
+            if delivery.shard.closed and not delivery.is_finished:
+                # The shard was closed while an earlier record was being parked.
+                self._release_left_behind(failed)
+            del failed[delivery]
+            if not delivery.is_finished:
+                await self.finish(delivery, error, due_s)
             else:
-                await self.screening.end_call(call[index])
+                await self.screening.end_call(delivery)
+
+    def _release_left_behind(self, failed: Mapping[Delivery, Exception]) -> None:
+        """Leave failed records to their shard's next owner if this process will not retry them.
+
+        They are released together, because thousands of separate releases would block the event
+        loop.
+        """
+        left = [
+            delivery
+            for delivery in failed
+            if delivery.is_left_behind and not delivery.shard.is_redrive
+        ]
+        if late := next((delivery for delivery in left if delivery.shard.closed), None):
+            self.log.report_late_failure(late, failed[late])
+        self._channel.release(*left)
 
     def backoff_ms(self, call: Sequence[Delivery], error: Exception, failures: int) -> float:
         """Log a failed bulk call, and return the delay before its retry."""
@@ -231,6 +243,12 @@ class WorkerFailures:
     ) -> None:
         delivery.failures += 1
         self._counters.failures += 1
+        if delivery.shard.closed:
+            # Apply no policy, because another owner may have handled this record and later ones.
+            # The table's ownership check is not enough: this process may hold the lease again.
+            self.log.report_late_failure(delivery, error)
+            self._channel.release(delivery)
+            return
         if delivery.first_error is None:
             delivery.first_error = error
         handled = self._channel.handled
