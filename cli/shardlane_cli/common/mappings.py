@@ -267,8 +267,8 @@ MetricSeries = dict[str, Series]
 
 _METRICS = {
     "FunctionName": "IteratorAge Invocations Errors Throttles DestinationDeliveryFailures",
-    "EventSourceMappingUUID": "PolledEventCount FailedInvokeEventCount DroppedEventCount "
-    "OnFailureDestinationDeliveredEventCount",
+    "EventSourceMappingUUID": "PolledEventCount InvokedEventCount FailedInvokeEventCount "
+    "DroppedEventCount OnFailureDestinationDeliveredEventCount",
     "StreamName": "IncomingRecords ReadProvisionedThroughputExceeded",
     "StreamName ConsumerName": "SubscribeToShard.Success",
 }
@@ -281,7 +281,6 @@ _STATISTICS = {
     "IteratorAge": "Maximum",
     # Samples are counted rather than summed, because a poll without records publishes 0.
     "PolledEventCount": "SampleCount",
-    "SubscribeToShard.Success": "SampleCount",
 }
 """The statistic to request for each metric. Metrics that are not listed use ``Sum``."""
 

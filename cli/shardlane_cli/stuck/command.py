@@ -28,9 +28,12 @@ from shardlane_cli.common.aws import (
 from shardlane_cli.common.mappings import (
     INFINITE,
     Mapping,
+    MetricSeries,
     describe_environment_error,
     find_mappings,
+    parse_mapping,
     read_metrics,
+    strip_qualifier,
 )
 from shardlane_cli.common.records import StreamReader
 from shardlane_cli.common.terminal import (
@@ -47,6 +50,8 @@ from shardlane_cli.lot.location import MAX_COUNTED_KEYS
 from shardlane_cli.redrive.destinations import open_queue
 from shardlane_cli.stuck.advice import Advice, forecast_outcome, suggest_actions
 from shardlane_cli.stuck.diagnosis import (
+    MAX_EVIDENCE_AGE_MS,
+    PERIOD_MS,
     BlockingRecord,
     Facts,
     Finding,
@@ -73,6 +78,7 @@ of empty pages."""
 MAX_BLOCKING_RECORDS = 10
 FAILURE_FIELDS = ("last_ms", "invocations", "attempts", "reason")
 
+_READING_METRICS = {"PolledEventCount", "InvokedEventCount", "SubscribeToShard.Success"}
 _NO_FIELDS: Fields[str, Any] = {}
 _UNKNOWN_BACKLOG: tuple[int | None, int] = (None, 0)
 
@@ -140,7 +146,19 @@ class FactReader:
         read_errors: list[str] = []
         found = find_mappings(self.clients, stream, read_errors)
         mappings = sorted(found, key=lambda mapping: (mapping.source_arn, mapping.uuid))
-        return [self._read_mapping_facts(mapping, mappings, [*read_errors]) for mapping in mappings]
+        known = mappings
+        if any(mapping.consumer for mapping in mappings):
+            # The iterator age of the function's other mappings could hide a dead fan-out mapping.
+            known = read_optional(
+                read_errors, "mappings of other streams", mappings, self._list_stream_mappings
+            )
+        return [self._read_mapping_facts(mapping, known, [*read_errors]) for mapping in mappings]
+
+    def _list_stream_mappings(self) -> list[Mapping]:
+        """Returns the Region's mappings on Kinesis and DynamoDB streams."""
+        pages = self.clients("lambda").get_paginator("list_event_source_mappings").paginate()
+        mappings = map(parse_mapping, pages.search("EventSourceMappings"))
+        return [mapping for mapping in mappings if "stream/" in mapping.source_arn]
 
     def _read_mapping_facts(
         self, mapping: Mapping, mappings: Sequence[Mapping], read_errors: list[str]
@@ -152,12 +170,7 @@ class FactReader:
             mapping=mapping,
             function=function,
             counted=read_optional(
-                read_errors,
-                "CloudWatch metrics",
-                {},
-                lambda: read_metrics(
-                    self.clients, mapping, self.clock.wall_ms() / 1000, self.window_s
-                ),
+                read_errors, "CloudWatch metrics", {}, lambda: self._read_metrics(mapping)
             ),
             logged=read_optional(
                 read_errors,
@@ -174,7 +187,10 @@ class FactReader:
             parked_keys=read_optional(
                 read_errors, "parking lot", None, lambda: self._count_parked_keys(function)
             ),
-            callers=sum(other.function == mapping.function for other in mappings),
+            callers=sum(
+                strip_qualifier(other.function) == strip_qualifier(mapping.function)
+                for other in mappings
+            ),
             window_ms=self.window_s * 1000,
         )
         waiting, hidden = read_optional(
@@ -189,6 +205,21 @@ class FactReader:
         # Remove duplicate messages, because several log searches can fail for the same reason.
         reasons = tuple(dict.fromkeys(read_errors))
         return replace(located, waiting=waiting, hidden=hidden, unread=reasons)
+
+    def _read_metrics(self, mapping: Mapping) -> MetricSeries:
+        """Returns the metrics of the last ``window_s`` seconds.
+
+        Those that show reading cover at least ``MAX_EVIDENCE_AGE_MS``, because a subscription is
+        renewed only every five minutes, and its metric arrives late.
+        """
+        now_s, window_s = self.clock.wall_ms() / 1000, self.window_s
+        metrics = read_metrics(
+            self.clients, mapping, now_s, max(window_s, MAX_EVIDENCE_AGE_MS // 1000)
+        )
+        start_ms = 1000 * (now_s - window_s) // PERIOD_MS * PERIOD_MS
+        for name in metrics.keys() - _READING_METRICS:
+            metrics[name] = tuple(point for point in metrics[name] if point.at_ms >= start_ms)
+        return metrics
 
     def _read_function(self, mapping: Mapping, read_errors: list[str]) -> Fields[str, Any]:
         client, name = self.clients("lambda"), mapping.function.partition(":")[0]
