@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from shardlane_lab.aws.template import Template
 
 MAX_KEY_CHARACTERS = 256
+_MAX_ARRIVAL_S = 1e11
+"""A timestamp that is in the year 5138 as epoch seconds, and in 1973 as epoch milliseconds."""
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _PAYLOAD_HINT = "If the file is a record's payload, add --key KEY to wrap it in a Kinesis event."
 
@@ -95,6 +97,7 @@ def execute_invoke(given: argparse.Namespace) -> int:
     setup = setup_script(given)
     content = read_event(given.event) if given.key is None else read_payload(given.event)
     if isinstance(content, dict):
+        _warn_about_milliseconds(content)
         event = arrived_at(content, time.time() * 1000) if given.now else content
         if given.print_event:
             print(json.dumps(event))
@@ -141,6 +144,19 @@ async def _invoke_function(
     async with LocalStack(template, StackOptions(setup=setup)) as stack:
         (function,) = stack.functions.values()
         return await function.invoke(event_at(time.time() * 1000))
+
+
+def _warn_about_milliseconds(event: dict[str, Any]) -> None:
+    """Prints one warning if any record's arrival time is too large to be in epoch seconds."""
+    records = event.get("Records")
+    for index, record in enumerate(records if isinstance(records, list) else ()):
+        with suppress(KeyError, TypeError, ValueError, OverflowError):
+            if float(record["kinesis"]["approximateArrivalTimestamp"]) >= _MAX_ARRIVAL_S:
+                _print_note(
+                    f"warning: Records[{index}].kinesis.approximateArrivalTimestamp looks like "
+                    "epoch milliseconds, but Lambda sends seconds."
+                )
+                return
 
 
 def _print_note(text: str) -> None:

@@ -57,6 +57,36 @@ def test_print_event_wraps_a_payload_without_running_the_function(app, capsys):
     assert record["eventSourceARN"].endswith(":stream/orders")
 
 
+def invoke_event(app, event, *options):
+    (app / "event.json").write_text(json.dumps(event))
+    return main(["invoke", "handle-orders", "event.json", "--assembly", "out", *options])
+
+
+def arrivals(*times):
+    return [{"kinesis": {"approximateArrivalTimestamp": time}} for time in times]
+
+
+@pytest.mark.parametrize("options", [[], ["--now"]])
+def test_arrival_times_in_milliseconds_get_one_warning_and_the_function_runs(app, capsys, options):
+    records = arrivals(1_798_156_800.5, 1_798_156_800_600, 1_798_156_800_700)
+    assert invoke_event(app, {"Records": records}, *options) == 0
+    out, err = capsys.readouterr()
+    assert len(json.loads(out)) == 3
+    (warning,) = (line for line in err.splitlines() if line.startswith("warning"))
+    assert "Records[1].kinesis.approximateArrivalTimestamp" in warning
+    assert "Lambda sends seconds" in warning
+
+
+@pytest.mark.parametrize(
+    "records", [arrivals(1_798_156_800.5, 0, None, "today", []), [1, "a", {}, {"kinesis": []}], 7]
+)
+def test_other_events_get_no_warning_about_milliseconds(app, capsys, records):
+    assert invoke_event(app, {"Records": records}, "--print-event") == 0
+    out, err = capsys.readouterr()
+    assert json.loads(out) == {"Records": records}
+    assert "milliseconds" not in err
+
+
 def test_a_payload_and_a_key_become_a_kinesis_event(app, capsys):
     assert invoke(app, "--key", "bob", "--now") == 0
     out, err = capsys.readouterr()
