@@ -105,7 +105,8 @@ class ParkingLot(Construct, SeparateGrants):
     def part(self, consumer: str) -> LotPart:
         """Returns one consumer's part of the lot.
 
-        Give each function a unique name. Functions that share a name redrive each other's records.
+        Give each function a unique name. Functions that share a name redrive and delete each
+        other's records.
         """
         return LotPart(self, consumer)
 

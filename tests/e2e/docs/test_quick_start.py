@@ -15,6 +15,10 @@ from tests.e2e.docs.quick_start import (
 
 REPRODUCE = """shardlane parked --function billing --key bob --event > parked.json
 shardlane-lab invoke billing parked.json --assembly out/assembly 2>&1"""
+SEND_TEST_EVENT_AND_REAL_ORDER = """import boto3
+boto3.client("lambda").invoke(FunctionName="billing", Payload=open("event.json").read())
+order = '{"id": 9, "cents": 500}'
+boto3.client("kinesis").put_record(StreamName="orders", PartitionKey="bob", Data=order)"""
 PLAIN_MAPPING = """from aws_cdk.aws_lambda_event_sources import KinesisEventSource
 start = aws_lambda.StartingPosition.TRIM_HORIZON
 function.add_event_source(KinesisEventSource(stream, starting_position=start))"""
@@ -58,6 +62,24 @@ def test_an_order_is_corrected_skipped_and_redriven_without_an_account(project):
     assert (project / "skipped.jsonl").read_text().count("\n") == 1
     assert "billing" in (project / "dashboard.html").read_text("utf-8")
     assert not (project / "out/docs/env").exists(), "it would lead to a stack that is gone"
+
+
+@pytest.mark.long("it synthesizes the quick start's app and runs it on a local stack")
+def test_removing_parked_test_orders_bills_only_the_real_order_behind_them(project):
+    replace_consumer(project, WITH_DASHBOARD_AND_DAILY_REDRIVES)
+    (project / "event.json").write_text(named("billing-event").text)
+    (project / "send.py").write_text(SEND_TEST_EVENT_AND_REAL_ORDER)
+
+    output = run_beside_the_app(
+        project,
+        commands("send"),
+        "until grep -qs ': 500' all.jsonl; do rm -f all.jsonl",
+        "shardlane export --function billing --key bob --all-records --output all.jsonl; done",
+        "grep -v ': 500' all.jsonl > tests.jsonl",
+        "shardlane skip --function billing --from-file tests.jsonl --yes",
+    )
+
+    assert re.findall(r"billed order (\d)", output) == ["1", "4", "9"], output
 
 
 @pytest.mark.long("it waits for the metrics of a local stack")

@@ -99,8 +99,11 @@ class Position:
 
     @staticmethod
     def sequence(shard_id: str, sequence_number: str) -> Position:
-        """Return the position of one record in a shard. Other shards start at their oldest
-        record."""
+        """Return the position of one record in a shard.
+
+        Other shards start at their oldest record. This includes the shard's parents, which can
+        leave old values, because their records run while the shard's earlier ones are skipped.
+        """
         return Position(_check_sequence_number(sequence_number), shard_id=shard_id)
 
     @staticmethod

@@ -221,7 +221,8 @@ class Subscription:
         Args:
             keys: The order keys to retry. The default is all keys that are due.
             timeout_s: The time limit of one handler call. An async handler is cancelled then, and
-                its record stays parked. A synchronous handler sees ``record.lease_lost``.
+                its record stays parked. A synchronous handler sees ``record.lease_lost``, and must
+                raise an error to keep its record parked.
             stream: The name of another stream that nothing reads any more. Its parked records are
                 passed to this handler instead, and ``keys`` defaults to all keys.
 

@@ -73,8 +73,9 @@ class ParkingLot:
     """The place where one consumer parks records. Creating it makes no AWS call.
 
     Args:
-        consumer: A name that is unique to one event source mapping or subscription. Two
-            functions that share a name would park each other's keys.
+        consumer: A name that is unique to one event source mapping or subscription. Applications
+            that share a table and a name park each other's keys, and redrive and delete each
+            other's records.
         table: The name or ARN of a DynamoDB table with the string keys ``pk`` and ``sk``.
         max_parked_keys: While this many keys are parked, a failing record of another key blocks
             its shard instead of being parked, and uses the mapping's retries as under ``stop``.
