@@ -11,7 +11,12 @@ from shardlane import FailurePolicy, Park, ParkingLot, PartialFailure
 from shardlane.consumer import Position, Source, by_key, workers
 from shardlane.consumer.channel.progress import ShardProgress
 from shardlane.errors import ParkingError, StoreUnavailable
-from tests.shardlane.consumer.sim.conflicts import lockstep_threads, wait_in_thread
+from tests.shardlane.consumer.sim.conflicts import (
+    LeaseItems,
+    TransactionalStore,
+    lockstep_threads,
+    wait_in_thread,
+)
 from tests.shardlane.consumer.sim.parking_setup import lot_of
 from tests.shardlane.consumer.sim.scenario_steps import HIGH, put_all
 from tests.shardlane.consumer.sim.stage import play
@@ -186,6 +191,39 @@ async def test_a_rejected_write_behind_a_key_is_not_repeated_under_a_later_lease
     await asyncio.sleep(2)
     await worker.redrive(["k"])
     assert committed == ["1"]
+
+
+@SOURCES
+@pytest.mark.parametrize("is_parked", [False, True], ids=["first", "behind"])
+async def test_queued_parking_writes_are_not_sent_under_a_later_lease(stage, source, is_parked):
+    store, committed, gate = TransactionalStore(lot_of(stage)[0], LeaseItems()), [], asyncio.Event()
+    keys = [f"key-{number}" for number in range(12)]
+
+    async def save(record):
+        if not gate.is_set():
+            raise Park("bad")
+        committed.append(record.text())
+
+    async def time_out(*writes):
+        del store._apply
+        await gate.wait()
+        raise StoreUnavailable("timed out")
+
+    policy = FailurePolicy.park(ParkingLot(consumer="app", store=store))
+    worker = stage.start(save, workers(4, by_key), source=source, on_failure=policy)
+    for key in keys if is_parked else ():
+        stage.put("parked", key)
+    await asyncio.sleep(10)
+    store._apply = time_out
+    stage.put("blocks the queue", "other")
+    await asyncio.sleep(2)
+    *_, last = (stage.put("stale", key) for key in keys)
+    await asyncio.sleep(2)
+    await lose_and_regain(stage, worker, last)
+    gate.set()
+    await asyncio.sleep(2)
+    await worker.redrive(keys)
+    assert committed == (["parked"] * len(keys) if is_parked else [])
 
 
 def counting_scans():

@@ -194,7 +194,7 @@ class WorkerFailures:
         )
         due_s: _RetryTimes = {}
         for delivery, error in list(failed.items()):
-            if delivery.shard.closed and not delivery.is_finished:
+            if delivery.shard.closed and not (delivery.is_finished or delivery.shard.is_redrive):
                 # The shard was closed while an earlier record was being parked.
                 self._release_left_behind(failed)
             del failed[delivery]
@@ -260,6 +260,8 @@ class WorkerFailures:
                 delivery, error
             )
         except StoreUnavailable as unavailable:
+            if delivery.shard.closed or isinstance(unavailable, LostOwnership):
+                self.log.report_late_failure(delivery, error)
             self._on_table_error(delivery, unavailable)
         else:
             self._apply_verdict(delivery, error, verdict, {} if due_s is None else due_s)
@@ -299,7 +301,9 @@ class WorkerFailures:
         # running. In that case, park the key with a hold, so that no redrive starts yet.
         may_still_run = timeouts is not None and timeouts.find_hang(delivery) is not None
         try:
-            verdict = await client.call(finish, hold_ms=HOLD_MS if may_still_run else 0)
+            verdict = await client.call_for(
+                delivery.shard, finish, hold_ms=HOLD_MS if may_still_run else 0
+            )
         except StoreUnavailable:
             raise
         except ParkingError as rejection:

@@ -26,7 +26,6 @@ from shardlane.consumer.parking.parts import ParkingParts
 from shardlane.errors import HandlerTimeout, ParkingError, ProcessCrashed, StoreUnavailable
 from shardlane.handling.settlement import Settlement
 from shardlane.parking.contract import MOST_BEHIND
-from shardlane.parking.lot import LostOwnership
 from shardlane.policy import Action, Park
 
 
@@ -223,22 +222,16 @@ class LotScreening(Screening):
             *self._channel.find_later_records_of_key(first, set(batch), MOST_BEHIND - 1),
         ]
         together = order_keys.select_parkable_records(self._channel, together) or [first]
+        records = [snapshot(delivery, key) for delivery in together]
         try:
-            await self._write_behind_key(key, together)
+            settled = await self._client.call_for(first.shard, self._settlement.start, records)
         except StoreUnavailable:
             raise
         except ParkingError:
             # Retry with only the first record, because the table may have rejected a later one.
-            await self._write_behind_key(key, together[:1])
-
-    async def _write_behind_key(self, key: str, deliveries: Sequence[Delivery]) -> None:
-        if deliveries[0].shard.closed:
-            # The table's ownership check would pass if this process holds the lease again.
-            raise LostOwnership("the record's lease has ended, or a seek has replaced it")
-        records = [snapshot(delivery, key) for delivery in deliveries]
-        settled = await self._client.call(self._settlement.start, records)
+            settled = await self._client.call_for(first.shard, self._settlement.start, records[:1])
         for index in settled.indexes:
-            deliveries[index].parked = True
+            together[index].parked = True
 
     async def check_earlier_owners(self, delivery: Delivery) -> Objection | None:
         return self._check_timeouts(delivery) or await self._check_crashes(delivery)

@@ -12,6 +12,7 @@ from math import inf
 from typing import Any, ParamSpec, TypeVar
 
 from shardlane.backoff import Backoff
+from shardlane.consumer.channel.progress import ShardProgress
 from shardlane.consumer.config import Environment
 from shardlane.consumer.leases.access import LeaseAccess
 from shardlane.consumer.parking.group_commit import GroupCommit
@@ -19,7 +20,7 @@ from shardlane.consumer.parking.parked_keys import MAX_LISTED_KEYS, PAGE_KEYS, P
 from shardlane.consumer.threads import DaemonPool
 from shardlane.errors import ParkingError, StoreUnavailable
 from shardlane.parking.lookup import estimate_listing_units
-from shardlane.parking.lot import OpenLot
+from shardlane.parking.lot import LostOwnership, OpenLot
 from shardlane.parking.stores import OwnerCheck
 from shardlane.parking.transactions import SharedOwnerCheck
 from shardlane.policy import ParkingLotLike
@@ -119,6 +120,26 @@ class LotClient:
             return await self._pool.run(self._run_in_pool, partial(function, *args, **kwargs))
         return function(*args, **kwargs)
 
+    async def call_for(
+        self, shard: ShardProgress, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call a function that may park records of ``shard``.
+
+        Raise ``LostOwnership`` if the shard is closed before the function starts, or while its
+        write is queued. The table's ownership check would pass if this process regains the lease.
+        """
+
+        def call_unless_closed() -> T:
+            if shard.closed:
+                raise LostOwnership("the record's lease has ended, or a seek has replaced it")
+            self._thread.shard = shard
+            try:
+                return function(*args, **kwargs)
+            finally:
+                self._thread.shard = None
+
+        return await self.call(call_unless_closed)
+
     async def refresh(self) -> None:
         """Reload the cache of parked keys from the table.
 
@@ -186,7 +207,8 @@ class LotClient:
         check = self.owner_check(shard_id)
         if check is None or not getattr(self._thread, "is_pooled", False):
             return check
-        write = partial(self.transactions.write, shard_id, check)
+        shard = getattr(self._thread, "shard", None)
+        write = partial(self.transactions.write, shard_id, check, shard=shard)
         return SharedOwnerCheck(check, lambda *args: wait_in_thread(write(*args), self._loop))
 
 

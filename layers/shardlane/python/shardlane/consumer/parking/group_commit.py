@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, TypeVar
 
+from shardlane.consumer.channel.progress import ShardProgress
 from shardlane.consumer.leases.access import LeaseAccess
 from shardlane.consumer.threads import DaemonPool
 from shardlane.errors import StoreUnavailable
@@ -38,6 +39,7 @@ class _TransactionPart:
 
     writes: Sequence[Write]
     result: asyncio.Future[Result]
+    shard: ShardProgress | None
     conflicts: int = 0
     is_alone: bool = False
 
@@ -49,6 +51,11 @@ class _TransactionPart:
     def fail(self, error: Exception) -> None:
         if not self.result.done():
             self.result.set_exception(error)
+
+    def reject_if_stale(self) -> None:
+        """Report a failed lease check to the caller if its records' shard has been closed."""
+        if self.shard is not None and self.shard.closed and not self.result.done():
+            self.result.set_result((False, [False] * len(self.writes)))
 
 
 class GroupCommit:
@@ -65,11 +72,16 @@ class GroupCommit:
         self._is_closed = False
 
     async def write(
-        self, shard_id: str, check: OwnerCheck, transact: Transact, writes: Sequence[Write]
+        self,
+        shard_id: str,
+        check: OwnerCheck,
+        transact: Transact,
+        writes: Sequence[Write],
+        shard: ShardProgress | None = None,
     ) -> Result:
         if self._is_closed:
             raise StoreUnavailable("the worker has stopped")
-        part = _TransactionPart(writes, asyncio.get_running_loop().create_future())
+        part = _TransactionPart(writes, asyncio.get_running_loop().create_future(), shard)
         self._queues.setdefault(shard_id, []).append(part)
         if shard_id not in self._senders:
             sender = asyncio.create_task(self._send_queued_writes(shard_id, check, transact))
@@ -94,7 +106,10 @@ class GroupCommit:
                 await asyncio.sleep(_GROUPING_WAIT_S + queue[0].conflicts * _CONFLICT_WAIT_S)
                 await self.access.yield_to_renewals()
                 async with self.access.lock_lease(shard_id):
-                    await self._send_transaction(_select_group(queue), check, transact)
+                    for part in queue:
+                        part.reject_if_stale()
+                    if pending := [part for part in queue if not part.result.done()]:
+                        await self._send_transaction(_select_group(pending), check, transact)
                 queue[:] = [part for part in queue if not part.result.done()]
         finally:
             del self._queues[shard_id], self._senders[shard_id]

@@ -50,7 +50,8 @@ async def park_ahead_during(
             )
             if deliveries and not deliveries[0].shard.halted:
                 records = [snapshot(delivery) for delivery in deliveries[:MOST_BEHIND]]
-                for index in (await client.call(park_behind, records)).indexes:
+                settled = await client.call_for(deliveries[0].shard, park_behind, records)
+                for index in settled.indexes:
                     deliveries[index].parked = True
 
     writes = asyncio.gather(
