@@ -49,6 +49,7 @@ _ERRORS: Mapping[Call, type[Exception]] = {
     "key": KeyError,
     "os": OSError,
     "runtime": RuntimeError,
+    "refused": ConnectionRefusedError,
 }
 _silent = logging.Logger("histories", logging.CRITICAL)
 SHORT_S, SLOW_SHARE = 0.01, 0.4

@@ -13,6 +13,7 @@ Call = Literal[
     "key",
     "os",
     "runtime",
+    "refused",
     "drop",
     "park",
     "exit",
@@ -23,8 +24,9 @@ Call = Literal[
 ]
 """The behavior of one handler call.
 
-The first six values raise an exception. ``exit`` ends the process and ``slow`` takes seconds,
-either before the record's effect or, with ``late``, after it. ``hang`` exceeds the timeout.
+The first seven values raise an exception, and only ``refused`` is an outage error. ``exit`` ends
+the process and ``slow`` takes seconds, either before the record's effect or, with ``late``, after
+it. ``hang`` exceeds the timeout.
 """
 ERRORS: tuple[Call, ...] = ("value", "key", "os", "runtime")
 
@@ -174,6 +176,9 @@ def demanding(seed: int) -> History:
         names_failures=random.random() < 0.3,
         must_progress=True,
     )
+    if action == "drop" and setting.bulk_share > 0.2 and setting.policy.attempts > 3:
+        # Many attempts of a slow bulk call can use up the retries, which is a documented limit.
+        setting = replace(setting, policy=Policy(action, attempts=3))
     names = [f"k{number}" for number in range(random.choice([1, 3, 30]))]
     puts = []
     for _ in range(random.randint(3, 12)):
@@ -202,6 +207,32 @@ def unpacked(seed: int) -> History:
     deeds = [deed for deed in _deeds(random) if deed.kind != "split"]
     timed = sorted([*puts, *deeds], key=lambda event: event.at_s)
     faults = _faults(random) if setting.policy.does("park") else []
+    return History(seed, setting, (*timed, *faults))
+
+
+def bursts(seed: int) -> History:
+    """Return a history in which so many keys fail at once that the processor tries canaries."""
+    random = Random(f"{seed}/bursts")
+    action, failure = random.choice([("park", "refused"), ("park", "refused"), ("drop", "value")])
+    setting = replace(
+        _setting(random, seed),
+        shards=1,
+        factor=1,
+        batch_size=100,
+        timeout_s=30.0,
+        policy=Policy(action, attempts=random.choice([1, 1, 3])),
+    )
+    failing = [f"bad{number}" for number in range(random.randint(12, 24))]
+    keys = failing + random.choices(failing, k=random.randint(0, 6))
+    for _ in range(random.randint(0, 4)):
+        keys.insert(random.randint(0, len(keys)), random.choice("ab"))
+    keys += random.choices("abc", k=random.randint(0, 3))
+    puts = [
+        Put(0.0, (key,), (failure,) * random.choice([2, 6, 12]) if key in failing else ())
+        for key in keys
+    ]
+    timed = sorted([*puts, *_deeds(random)], key=lambda event: event.at_s)
+    faults = _faults(random) if action == "park" else []
     return History(seed, setting, (*timed, *faults))
 
 

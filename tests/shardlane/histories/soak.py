@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable
 
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.flows.parking_world import CROWD, FIRE, SPARSE, STORM, played, varied
-from tests.shardlane.histories.history import demanding, drawn, unpacked
+from tests.shardlane.histories.history import bursts, demanding, drawn, unpacked
 from tests.shardlane.histories.report import breach_of
 from tests.shardlane.histories.world import play
 
 _EVERY = 500
-_KINDS = (drawn, demanding, unpacked)
+_KINDS = (drawn, demanding, unpacked, bursts)
 
 
 def batches_break(seed: int) -> bool:

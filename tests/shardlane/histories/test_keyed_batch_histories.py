@@ -7,6 +7,7 @@ from dataclasses import fields, replace
 
 import pytest
 
+from shardlane.batch.scheduling.canaries import Canaries
 from shardlane_lab.aws.mapping_config import Undocumented
 from tests.shardlane.histories.history import (
     Deed,
@@ -15,6 +16,7 @@ from tests.shardlane.histories.history import (
     Policy,
     Put,
     Setting,
+    bursts,
     demanding,
     drawn,
     unpacked,
@@ -45,6 +47,29 @@ def test_aggregates_that_fan_out_splits_keep_the_contract(seed):
     assert breach is None, breach
 
 
+@pytest.mark.parametrize("seed", range(28))
+def test_bursts_of_failing_keys_keep_the_contract(seed):
+    breach = breach_of(bursts(seed))
+    assert breach is None, breach
+
+
+@pytest.mark.long("it runs many seeded histories")
+def test_bursts_reach_the_second_canary_under_each_policy_and_model(monkeypatch):
+    take_from_end, reached = Canaries.take_from_end, set()
+
+    def watched(canaries, avoid):
+        position = take_from_end(canaries, avoid)
+        if position is not None:
+            reached.add((setting.policy.action, setting.undocumented.first_reported_is_halved))
+        return position
+
+    monkeypatch.setattr(Canaries, "take_from_end", watched)
+    for history in map(bursts, range(28)):
+        setting = history.setting
+        play(history)
+    assert reached == {(action, splits) for action in ("park", "drop") for splits in (True, False)}
+
+
 @pytest.mark.parametrize("action", ["stop", "park", "drop"])
 @pytest.mark.parametrize("hanging", [0, 3, 7])
 def test_bisecting_does_not_move_a_hang_to_another_part(action, hanging):
@@ -69,6 +94,13 @@ def test_bisecting_does_not_move_a_hang_to_another_part(action, hanging):
 def test_the_shard_advances_within_ten_retries_despite_slow_calls_and_defects(seed):
     played = play(demanding(seed))
     assert played.breaches == (), str(demanding(seed))
+
+
+def test_slow_bulk_calls_use_up_the_retries_only_with_many_attempts():
+    history = demanding(880000066)
+    assert play(history).breaches == ()
+    (breach,) = play(history.with_policy(Policy("drop", attempts=30))).breaches
+    assert "ran out of retries" in breach
 
 
 def test_a_crash_while_a_redrive_stores_a_timeout_keeps_the_record():

@@ -48,7 +48,7 @@ class Picker:
         if self._runs_alone and schedule.running:
             return None
         self._runs_alone = False
-        position = self.canaries.take(avoid=self.hung) if self.canaries.is_wanted else None
+        position = self._take_canary() if self.canaries.is_wanted else None
         if position is None and (position := schedule.take()) is not None and resumed:
             self._runs_alone = position in self.hung and position < resumed.start_limit
             position = resumed.admit(position)
@@ -77,6 +77,13 @@ class Picker:
             is_stalled = self.resumed is not None and self.resumed.plan.is_stalled
             continues = budget.fits(now_s) or (is_stalled and not self._results.attempts)
         return self._results.records.first_record_end if continues else 0
+
+    def _take_canary(self) -> int | None:
+        if not self.canaries.has_failed:
+            return self.canaries.take(avoid=self.hung)
+        position = self.canaries.take_from_end(avoid=self.hung)
+        self._runs_alone = position is not None
+        return position
 
     def _build_bulk_call(self, bulk: BulkCalls, first: int) -> list[int]:
         start_limit = self.resumed.start_limit if self.resumed else len(self._results.values)
