@@ -16,14 +16,16 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from shardlane.formats.aggregate import unpack
-from shardlane_lab.aws.mapping_config import INFINITE, MappingConfig, MappingIdentity
+from shardlane.formats.aggregate import UserRecord, unpack
+from shardlane_lab.aws.mapping_config import INFINITE, RECOMMENDED, MappingConfig, MappingIdentity
 from shardlane_lab.aws.sandbox import InvokeResult, function_arn, role_arn
+from shardlane_lab.kinesis.shard import hash_key
 
 MAX_EVENT_BYTES = 6 * 1024 * 1024
 """The maximum size of a batch's event (Lambda quotas: invocation payload)."""
 ENVELOPE_BYTES = 564
 """The size that the service reserves for a record in an event, excluding its data."""
+ALL_HASH_KEYS = range(2**128)
 
 
 @dataclass(slots=True)  # A frozen dataclass would take three times as long to create.
@@ -53,14 +55,15 @@ def record_from(values: Mapping[str, Any], index: int) -> Record:
     return Record(index, values["SequenceNumber"], key, values["Data"], arrival_ms)
 
 
-def unpack_aggregate(record: Record) -> list[Record]:
+def unpack_aggregate(record: Record, hash_keys: range = ALL_HASH_KEYS) -> list[Record]:
     """Returns the parts of a KPL aggregate as a fan-out mapping delivers them, or else the record.
 
     Source: "Polling and batching streams", Lambda Developer Guide. AWS documents no details.
 
-    One published event suggests that the parts share a sequence number, an event ID and an arrival
-    time, and have no sub-sequence number. It is also inferred that ``eventSourceARN`` is the stream
-    consumer's ARN, and that parts are batched, bisected and filtered like separate records.
+    In recordings, the parts share a sequence number, an event ID and an arrival time, and have no
+    sub-sequence number. If one part is outside ``hash_keys``, the shard's range, Lambda drops the
+    whole aggregate, so the result is empty. It is inferred that parts are batched, bisected and
+    filtered like separate records.
 
     The rest is assumed. The checkpoint passes an aggregate once every part is acknowledged,
     filtered out or discarded. A retry resumes at the batch's first entry with the reported sequence
@@ -69,11 +72,19 @@ def unpack_aggregate(record: Record) -> list[Record]:
     parts = unpack(record.data)
     if not parts:
         return [record]
+    if not all(_is_in_range(part, hash_keys) for part in parts):
+        return []
     number, last = record.sequence_number, record.index + len(parts) - 1
     return [
         Record(index, number, part.partition_key, part.data, record.arrival_ms, index < last)
         for index, part in enumerate(parts, record.index)
     ]
+
+
+def _is_in_range(part: UserRecord, hash_keys: range) -> bool:
+    if part.explicit_hash_key is not None:
+        return part.explicit_hash_key.isdecimal() and int(part.explicit_hash_key) in hash_keys
+    return hash_key(part.partition_key) in hash_keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +95,7 @@ class Batch:
     retries: int = 0
     """The number of retries used, which ``maximum_retry_attempts`` limits."""
     invokes: int = 0
-    """The number of invocations that have included these records."""
+    """The number of attempts to deliver these records. It starts again when a batch is split."""
 
 
 class Gathering:
@@ -259,7 +270,7 @@ def _decide_after_progress(batch: Batch, count: int, config: MappingConfig) -> D
     if config.undocumented.progress_restarts_retries:
         return Decision(handled=handled_records, todo=(Batch(remainder.records),))
     if config.bisect_batch_on_function_error and config.undocumented.partial_split_is_free:
-        return Decision(handled=handled_records, todo=(remainder,))
+        return Decision(handled=handled_records, todo=(replace(remainder, invokes=0),))
     return replace(_retry(remainder, config), handled=handled_records, pause_s=0.0)
 
 
@@ -274,17 +285,17 @@ def _split_batch(batch: Batch) -> tuple[Batch, Batch]:
     """Splits a batch into two halves. Splitting does not count as a retry."""
     middle = len(batch.records) // 2
     return (
-        replace(batch, records=batch.records[:middle]),
-        replace(batch, records=batch.records[middle:]),
+        Batch(batch.records[:middle], batch.retries),
+        Batch(batch.records[middle:], batch.retries),
     )
 
 
-def after_too_large(batch: Batch) -> Decision:
-    """Splits a batch whose event is too large, because a retry cannot help. A single record that is
-    too large is discarded."""
+def after_too_large(batch: Batch, config: MappingConfig = RECOMMENDED) -> Decision:
+    """Splits a batch whose event is too large. As recorded on AWS, a single record that is too
+    large uses all its retries before it is discarded."""
     if len(batch.records) > 1:
         return Decision(todo=_split_batch(batch))
-    return Decision(given_up=GivenUp(batch, "RetryAttemptsExhausted"))
+    return _retry(replace(batch, invokes=batch.invokes + 1), config)
 
 
 def before_invoke(
@@ -396,7 +407,7 @@ def failure_message(
             "approximateArrivalOfFirstRecord": timestamp(first.arrival_ms),
             "approximateArrivalOfLastRecord": timestamp(final.arrival_ms),
             "batchSize": len(batch.records),
-            "streamArn": identity.stream_arn,
+            "streamArn": identity.source_arn,
         },
     }
     return message

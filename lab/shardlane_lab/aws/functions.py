@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from shardlane_lab.aws.asset_files import asset_files
+from shardlane_lab.aws.request_ids import next_request_id
 from shardlane_lab.aws.sandbox import (
     FunctionConfig,
     InvokeResult,
@@ -285,7 +286,7 @@ class InProcessFunction:
         return result
 
     async def _run(self, event: dict[str, Any], begun_ms: float) -> InvokeResult:
-        request_id = str(uuid.uuid4())
+        request_id = next_request_id()
         context = self._build_context(request_id, begun_ms)
         try:
             async with asyncio.timeout(self.timeout_s) as deadline:

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from shardlane_lab.aws.batches import (
+    ALL_HASH_KEYS,
     Batch,
     Decision,
     Gathering,
@@ -40,6 +41,7 @@ from shardlane_lab.aws.mapping_config import MappingConfig, MappingIdentity
 from shardlane_lab.aws.readers import EventSource, Poller, Subscriber
 from shardlane_lab.aws.readers import PollTiming as PollTiming
 from shardlane_lab.aws.readers import Position as Position
+from shardlane_lab.aws.request_ids import repeat_request_id
 from shardlane_lab.aws.sandbox import InvokeResult
 from shardlane_lab.aws.windows import Window
 from shardlane_lab.errors import InvocationRefused, MappingFailed
@@ -190,7 +192,7 @@ class EventSourceMapping:
                 restart_position = {"Type": "AT_TIMESTAMP", "Timestamp": self.wall_ms() / 1000.0}
                 self.checkpoints.save(shard_id, restart_position)
             reader_class = Subscriber if self.identity.consumer_arn else Poller
-            shard = ShardBacklog(self, shard_id)
+            shard = ShardBacklog(self, shard_id, _get_hash_keys(description))
             reader = reader_class(self._source, shard, restart_position)
             readers.append(reader)
             group.create_task(self._read_shard(group, shard, reader, start))
@@ -247,15 +249,23 @@ def _list_parents(shard: Mapping[str, Any]) -> list[str]:
     return [shard[name] for name in ("ParentShardId", "AdjacentParentShardId") if shard.get(name)]
 
 
+def _get_hash_keys(shard: Mapping[str, Any]) -> range:
+    bounds = shard["HashKeyRange"]
+    return range(int(bounds["StartingHashKey"]), int(bounds["EndingHashKey"]) + 1)
+
+
 # --- from the reader to the function ----------------------------------------------------------
 
 
 class ShardBacklog:
     """The unsettled records of one shard, divided into slices by partition key."""
 
-    def __init__(self, mapping: EventSourceMapping, shard_id: str) -> None:
+    def __init__(
+        self, mapping: EventSourceMapping, shard_id: str, hash_keys: range = ALL_HASH_KEYS
+    ) -> None:
         self._mapping = mapping
         self.shard_id = shard_id
+        self._hash_keys = hash_keys
         self._watermark = Watermark()
         self._read = 0
         self._room = asyncio.Event()
@@ -272,21 +282,37 @@ class ShardBacklog:
         records: list[Record] = []
         is_fan_out = bool(self._mapping.identity.consumer_arn)
         for value in values:
-            record = record_from(value, self._read + len(records))
-            records += unpack_aggregate(record) if is_fan_out else (record,)
-        self._read += len(records)
+            record = record_from(value, self._read)
+            parts = unpack_aggregate(record, self._hash_keys) if is_fan_out else [record]
+            for part in parts or (record,):
+                checkpoint = None if part.has_later_parts else part.sequence_number
+                self._watermark.register(part.index, checkpoint)
+                self._read += 1
+            if not parts:
+                self._drop_aggregate(record)
+            records += parts
+            self.last_read = record.sequence_number
         self._mapping.count("PolledEventCount", len(records))
         if records:
-            self.last_read = records[-1].sequence_number
             self._mapping.count("FilteredOutEventCount", self._place(records, now_s))
+
+    def _drop_aggregate(self, record: Record) -> None:
+        """Settles an aggregate without delivering it. Unlike Lambda, the lab logs a warning."""
+        log.warning(
+            "The mapping of %s dropped the whole aggregate %s, as Lambda does with enhanced "
+            "fan-out, because a part's hash key is outside the range of %s. Give all parts of an "
+            "aggregate one partition key, turn aggregation off, or use a polling mapping.",
+            self._mapping.identity.function_name,
+            record.sequence_number,
+            self.shard_id,
+        )
+        self.settle((record,))
 
     def _place(self, records: Sequence[Record], now_s: float) -> int:
         """Assigns each record to its slice, or settles it if it is filtered out. Returns the number
         that were filtered out."""
         dropped_count, target_slice, keep = 0, self.slices[0], self._mapping.filters.keep
         for record in records:
-            checkpoint = None if record.has_later_parts else record.sequence_number
-            self._watermark.register(record.index, checkpoint)
             if not keep(record):
                 self.settle((record,))
                 dropped_count += 1
@@ -362,6 +388,8 @@ class Slice:
         self._refusals = 0
         self._last: InvokeResult | None = None
         """The result of the current batch's last invocation."""
+        self._last_records: tuple[Record, ...] = ()
+        """The records of that invocation."""
 
     async def run(self) -> None:
         """Processes batches until the shard has ended and all of the slice's records are
@@ -404,7 +432,7 @@ class Slice:
 
     async def _process_batch(self, batch: Batch) -> None:
         """Settles ``batch``, including its retries and halves, before any newer record starts."""
-        self._last = None
+        self._last, self._last_records = None, ()
         todo = deque([batch])
         while todo:
             decision = await self._attempt(todo.popleft())
@@ -430,12 +458,14 @@ class Slice:
         mapping.count_for_function("IteratorAge", max(0.0, age_ms), "Milliseconds")
         if self._window is not None:
             self._window.enter(batch.records[0])
+        is_unchanged = batch.records == self._last_records
         try:
-            result = await mapping.invoke(self._build_event(batch.records))
+            with repeat_request_id(self._last.request_id if self._last and is_unchanged else ""):
+                result = await mapping.invoke(self._build_event(batch.records))
         except InvocationRefused as refusal:
             return self._handle_refusal(batch, refusal)
         self._refusals = 0
-        self._last = result
+        self._last, self._last_records = result, batch.records
         numbers = [record.sequence_number for record in batch.records]
         handled = handled_count(result, numbers, self._config)
         mapping.count("FailedInvokeEventCount", len(batch.records) - (handled or 0))
@@ -444,10 +474,11 @@ class Slice:
         return after_invoke(replace(batch, invokes=batch.invokes + 1), handled, self._config)
 
     def _handle_refusal(self, batch: Batch, refusal: InvocationRefused) -> Decision:
-        """Handles a rejected invocation. It uses no retry, because the function did not run."""
+        """Handles a rejected invocation. A throttled one uses no retry."""
         self._mapping.count("FailedInvokeEventCount", len(batch.records))
         if refusal.code == "RequestEntityTooLargeException":
-            return after_too_large(batch)
+            self._last = None
+            return after_too_large(batch, self._config)
         self._refusals += 1
         pause_s = self._config.undocumented.pause_s(self._refusals - 1)
         return Decision(todo=(batch,), pause_s=pause_s)
@@ -496,17 +527,17 @@ class Slice:
         message = failure_message(given_up, mapping.identity, shard_id, now_ms, self._last)
         if self._config.on_failure == "s3":
             message = with_payload(message, self._build_event(records))
-        is_delivered = False
+        # As recorded on AWS, no metric counts the records of a mapping without a destination.
         if mapping.destination is not None:
             try:
                 await mapping.destination(message)
-                is_delivered = True
             except Exception:
                 # As on AWS, a failed delivery is counted and processing continues.
                 log.exception("an on-failure message of %s was not delivered", shard_id)
                 mapping.count_for_function("DestinationDeliveryFailures", 1)
-        kind = "OnFailureDestinationDelivered" if is_delivered else "Dropped"
-        mapping.count(f"{kind}EventCount", len(records))
+                mapping.count("DroppedEventCount", len(records))
+            else:
+                mapping.count("OnFailureDestinationDeliveredEventCount", len(records))
         self._shard.settle(records)
 
 

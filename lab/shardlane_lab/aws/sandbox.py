@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from shardlane_lab.aws.local_python import local_runtime
+from shardlane_lab.aws.request_ids import next_request_id
 from shardlane_lab.errors import LabError
 from shardlane_lab.kinesis.account import LOCAL_ACCOUNT as LOCAL_ACCOUNT
 from shardlane_lab.kinesis.account import LOCAL_REGION as LOCAL_REGION
@@ -255,7 +256,7 @@ class Sandbox:
         """Invokes the handler with ``event``, and starts the process first if necessary. After a
         cancellation, the handler may still be running, so the sandbox becomes unusable."""
         self._lines.clear()
-        self._request_id = str(uuid.uuid4())
+        self._request_id = next_request_id()
         clock = asyncio.get_running_loop().time
         result, init_duration_ms = None, None
         start_s = clock()
