@@ -284,6 +284,31 @@ def the_same_shard_is_asked_first(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Admission, "fill_beyond_limit", unfair)
 
 
+def one_shard_is_always_last(patch: pytest.MonkeyPatch) -> None:
+    """One shard of a large fleet loses its place whenever the lanes are filled."""
+    fill = Admission._fill
+
+    def unfair(self: Admission, *limits: Any) -> None:
+        for shard in [shard for shard in self.turns if shard.shard_id == "shardId-000000000092"]:
+            self.turns.remove(shard)
+            self.turns.append(shard)
+        fill(self, *limits)
+
+    patch.setattr(Admission, "_fill", unfair)
+
+
+def an_eviction_keeps_no_record(patch: pytest.MonkeyPatch) -> None:
+    """A shard that makes room for another one loses all of its places in the lanes."""
+    displace, remove = Admission._displace_other_shards, Lanes.remove
+
+    def displace_all(self: Admission, incoming: Any) -> None:
+        with patch.context() as evicting:
+            evicting.setattr(Lanes, "remove", lambda lanes, shard, keep=(): remove(lanes, shard))
+            displace(self, incoming)
+
+    patch.setattr(Admission, "_displace_other_shards", displace_all)
+
+
 def a_busy_batch_worker_is_woken(patch: pytest.MonkeyPatch) -> None:
     """The only wake-up signal can go to a worker that is busy with a call."""
     patch.setattr(BatchChannel, "stop_collecting", lambda self, lane: None)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
+from unittest.mock import patch
 
 from shardlane import Backoff, Drop, FailurePolicy, Park, PartialFailure, Record
 from shardlane.consumer.channel.core import HeldRecord
@@ -97,6 +98,9 @@ class SimulatedMachine:
         self._setting = setting
         self._services = services
         self._trouble = Trouble(seed, setting)
+        # A hold's expiry is compared with other machines' clocks, so histories that park use only
+        # 1% of the clock skew.
+        self._skew_ms = setting.skew_s.get(name, 0) * (10 if setting.parks else 1_000)
         self._incarnation = 0
         self._owner = ""
         self._links: list[Link] = []
@@ -118,9 +122,13 @@ class SimulatedMachine:
 
     @property
     def lag_ms(self) -> float:
-        """The lag that the running process reports."""
+        """The lag that the running process reports, or would report if its clock were not slow.
+
+        A slow clock hides the age of unsettled records, which is a documented limit of ``Lag``.
+        """
         assert self._subscription is not None
-        return self._subscription.stats().lag_ms if self._subscription._run else 0.0
+        with patch.object(self, "_skew_ms", max(0, self._skew_ms)):
+            return self._subscription.stats().lag_ms if self._subscription._run else 0.0
 
     @property
     def owner(self) -> str:
@@ -227,12 +235,7 @@ class SimulatedMachine:
         kinesis_link = Link(services.sky, Random(f"{purpose}/kinesis"))
         lot_link = Link(services.sky, Random(f"{purpose}/lot"))
         self._links = [store_link, kinesis_link, lot_link]
-        # A hold's expiry is compared with other machines' clocks, so histories that park use only
-        # 1% of the clock skew.
-        owner, skew_ms = (
-            self._owner,
-            setting.skew_s.get(self.name, 0) * (10 if setting.parks else 1_000),
-        )
+        owner = self._owner
         source = Source.fan_out(CONSUMER) if setting.fan_out else Source.polling(setting.interval_s)
         return Subscription(
             STREAM,
@@ -246,7 +249,7 @@ class SimulatedMachine:
                 bounds=_bounds(setting),
                 environment=Environment(
                     owner=lambda: owner,
-                    wall_ms=lambda: wall_ms() + skew_ms,
+                    wall_ms=lambda: wall_ms() + self._skew_ms,
                     random=Random(f"{purpose}/machine"),
                     has_threads=False,
                 ),

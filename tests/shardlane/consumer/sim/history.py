@@ -91,6 +91,9 @@ class Setting:
     """Whether ``Liveness`` watches each run. Its timers would change the ``basic`` histories."""
     is_large: bool = False
     """Whether writes have no quota, and the fleet must end with even loads."""
+    has_large_events: bool = False
+    """Whether fan-out events have the service's size of up to 7.5 MiB. Otherwise they have up to
+    1 MiB, which some seeds need to expose the faults that they guard against."""
     skew_s: dict[str, float] = field(default_factory=dict)
     """The offset of each machine's wall clock."""
 
@@ -251,6 +254,24 @@ def large_fleet(seed: int, scale: int = 1) -> History:
         kind = random.choice(["stop", "stop", "crash", "split"])
         events += [Event(at_s, kind, machine), Event(at_s + 8, "start", machine)]
     return History(seed, setting, tuple(sorted(events, key=lambda each: each.at_s)), active_s=40.0)
+
+
+def large_events(seed: int) -> History:
+    """Return a ``large_fleet`` history whose backlog arrives in the largest fan-out events.
+
+    A storm or a lost network can interrupt the events.
+    """
+    history, random = large_fleet(seed), Random(f"{seed}/events")
+    setting = replace(history.setting, fan_out=True, has_large_events=True)
+    at_s = random.uniform(1, 10)
+    faults = [
+        Event(at_s, "storm", for_s=10.0, number=random.randint(1, 3)),
+        Event(at_s, "cut", random.choice(setting.machines), for_s=8.5),
+    ]
+    events = [*history.events, *random.sample(faults, random.randint(0, 2))]
+    return replace(
+        history, setting=setting, events=tuple(sorted(events, key=lambda each: each.at_s))
+    )
 
 
 def _crowded_keys(random: Random, lanes: int) -> tuple[str, ...]:

@@ -10,7 +10,14 @@ import logging
 import os
 import sys
 
-from tests.shardlane.consumer.sim.history import History, busy, drawn, large_fleet, regained
+from tests.shardlane.consumer.sim.history import (
+    History,
+    busy,
+    drawn,
+    large_events,
+    large_fleet,
+    regained,
+)
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.world import play
 from tests.shardlane.histories.soak import first_breaking
@@ -21,6 +28,8 @@ def history_of(seed: int) -> History:
         return large_fleet(seed, scale=17)  # About 200 shards on 20 workers.
     if seed % 25 == 24:
         return large_fleet(seed)
+    if seed % 50 == 37:
+        return large_events(seed)
     if seed % 10 == 1:
         return regained(seed)
     return busy(seed) if seed % 5 == 0 else drawn(seed)

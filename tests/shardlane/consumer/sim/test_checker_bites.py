@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.shardlane.consumer.sim.bugs import BUGS, LIVENESS_BUGS, Bug
+from tests.shardlane.consumer.sim.bugs import (
+    BUGS,
+    LIVENESS_BUGS,
+    Bug,
+    an_eviction_keeps_no_record,
+    one_shard_is_always_last,
+)
 from tests.shardlane.consumer.sim.history import basic, busy
+from tests.shardlane.consumer.sim.soak import history_of
 from tests.shardlane.consumer.sim.world import play
 from tests.support.shrink import shrunk
 
@@ -49,6 +56,20 @@ def test_a_busy_history_fails_only_with_the_bug(bug, monkeypatch):
     assert play(busy(seed)).breach is None
     bug(monkeypatch)
     assert breach in str(play(busy(seed)).breach)
+
+
+@pytest.mark.parametrize(
+    ("bug", "seed"),
+    [
+        (an_eviction_keeps_no_record, 514758424),
+        (an_eviction_keeps_no_record, 514758549),
+        (an_eviction_keeps_no_record, 514759499),
+        (one_shard_is_always_last, 509721999),
+    ],
+)
+def test_the_checker_detects_a_starved_shard_in_a_large_fleet(bug, seed, monkeypatch):
+    bug(monkeypatch)
+    assert "keeps passing over" in str(play(history_of(seed)).breach)
 
 
 def test_an_error_in_a_seek_breaks_the_history(monkeypatch):

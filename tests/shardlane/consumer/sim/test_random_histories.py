@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.shardlane.consumer.sim.history import basic, drawn, large_fleet, regained
+from tests.shardlane.consumer.sim.history import basic, drawn, large_events, large_fleet, regained
 from tests.shardlane.consumer.sim.report import breach_of
 from tests.shardlane.consumer.sim.soak import history_of
 from tests.shardlane.consumer.sim.world import Result, play
@@ -37,6 +37,11 @@ def test_random_histories_keep_the_contract(first: int) -> None:
 def test_a_fleet_that_starts_on_large_records_keeps_the_contract_and_becomes_even(seed):
     breach = breach_of(large_fleet(seed))
     assert breach is None, breach
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=LONG) for seed in range(1, 6))])
+def test_a_fleet_that_receives_large_events_keeps_the_contract(seed):
+    assert play(large_events(seed)).breach is None, breach_of(large_events(seed))
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 6, 8, 15, 19])
@@ -73,6 +78,15 @@ def test_repeated_evictions_starve_no_shard(seed: int) -> None:
 @pytest.mark.parametrize("seed", [514759625, 514760950, 514761370, 514761755, 514761965])
 def test_a_shard_whose_records_are_being_parked_gets_its_turns(seed: int) -> None:
     assert play(history_of(seed)).breach is None
+
+
+@pytest.mark.long("it simulates 20 workers")
+def test_retries_and_a_fair_round_of_200_shards_are_not_starvation() -> None:
+    assert play(history_of(509734999)).breach is None
+
+
+def test_children_may_wait_for_slow_parents_whose_owner_has_a_slow_clock() -> None:
+    assert play(history_of(509733916)).breach is None
 
 
 def test_the_same_seed_plays_the_same_history() -> None:

@@ -7,11 +7,13 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from shardlane.consumer.leases import MemoryLeaseTable
 from shardlane.consumer.position import Position
+from shardlane_lab.kinesis import fan_out
 from shardlane_lab.kinesis.errors import ServiceError
-from shardlane_lab.kinesis.limits import Limits
+from shardlane_lab.kinesis.limits import MIB, Limits
 from shardlane_lab.kinesis.model import Kinesis
 from shardlane_lab.virtual_time import EPOCH_MS, wall_ms
 from tests.shardlane.consumer.sim.aggregates import aggregated
@@ -52,7 +54,8 @@ class Result:
 
 
 def play(history: History) -> Result:
-    with lockstep_threads():
+    event_bytes = fan_out.EVENT_BYTES if history.setting.has_large_events else MIB
+    with lockstep_threads(), patch.object(fan_out, "EVENT_BYTES", event_bytes):
         return run_seeded(World(history).run(), history.seed)
 
 

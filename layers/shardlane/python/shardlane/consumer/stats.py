@@ -99,7 +99,8 @@ class ShardStats:
     shard_id: str
     lag_ms: float
     """The age of the oldest unsettled record, or how far the shard's reader is behind, whichever is
-    larger. The lag keeps growing while reads fail."""
+    larger. The lag keeps growing while reads fail. The age needs a synchronized clock, because a
+    slow clock hides it."""
     behind_ms: int
     """``MillisBehindLatest`` of the last response."""
     oldest_sequence_number: str | None
