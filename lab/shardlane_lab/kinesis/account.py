@@ -21,7 +21,6 @@ from typing import Any, Protocol
 import orjson
 
 from shardlane_lab.kinesis import errors
-from shardlane_lab.kinesis.errors import ServiceError
 from shardlane_lab.kinesis.faults import FaultPlan, Site
 from shardlane_lab.kinesis.limiters import TokenBucket, limiter
 from shardlane_lab.kinesis.limits import Caller, Delays, Limits
@@ -48,8 +47,6 @@ def full_shard_id(shard_id: str) -> str:
 
 class OpenSubscription(Protocol):
     """A subscription that the account can end."""
-
-    def fail(self, error: ServiceError) -> None: ...
 
     def supersede(self) -> None: ...
 
@@ -84,11 +81,6 @@ class StreamConsumer:
         if self.gone_ms is not None:
             return "DELETING"
         return "ACTIVE" if now_ms >= self.active_ms else "CREATING"
-
-    def end_subscriptions(self, error: ServiceError) -> None:
-        for access in self.access.values():
-            if access.subscription is not None:
-                access.subscription.fail(error)
 
     def as_dict(self, now_ms: float) -> dict[str, Any]:
         return {
@@ -201,6 +193,8 @@ class Stream:
         self.scaled_ms: deque[float] = deque()
         """When UpdateShardCount was called in the last 24 hours."""
         self.list_shards = limiter(limits.list_shards_per_s)
+        self.deleted_ms = float("inf")
+        """When DeleteStream was called."""
         self.gone = False
         self._round_robin = 0
         self._limits = limits
@@ -215,9 +209,12 @@ class Stream:
     def change(self, change: Change) -> None:
         self._changes.append(change)
 
-    def delete(self, change: Change) -> None:
-        """Schedules the deletion, and discards all other pending changes."""
+    def delete(self, change: Change, now_ms: float) -> None:
+        """Schedules the deletion, discards all other pending changes, and wakes the readers."""
         self._changes = [change]
+        self.deleted_ms = now_ms
+        for shard in self.shards:
+            shard.notify()
 
     def settle(self, now_ms: float) -> None:
         """Applies the changes that are due at ``now_ms``."""

@@ -152,6 +152,11 @@ class StoredRecord:
     def data(self) -> bytes:
         return self._data if isinstance(self._data, bytes) else a2b_base64(self._data)
 
+    @property
+    def data_bytes(self) -> int:
+        """The size without the partition key. It is computed without decoding the data."""
+        return self.size_bytes - len((self.partition_key or "").encode())
+
     def as_dict(self) -> dict[str, Any]:
         """Returns the record in boto3's format, but with the timestamp in seconds."""
         record: dict[str, Any] = {

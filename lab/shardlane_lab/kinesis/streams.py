@@ -104,8 +104,6 @@ def delete_stream(call: Call) -> dict[str, Any]:
             f"({', '.join(sorted(stream.consumers))}): deregister them first, or set "
             f"EnforceConsumerDeletion."
         )
-    for consumer in stream.consumers.values():
-        consumer.end_subscriptions(account.no_stream(stream.name))
 
     def remove(_at_ms: float) -> None:
         stream.gone = True
@@ -113,7 +111,7 @@ def delete_stream(call: Call) -> dict[str, Any]:
         if account.streams.get(stream.name) is stream:
             del account.streams[stream.name]
 
-    stream.delete(Change(now_ms + account.delays.status_change_ms, "DELETING", remove))
+    stream.delete(Change(now_ms + account.delays.status_change_ms, "DELETING", remove), now_ms)
     stream.settle(now_ms)
     return {}
 
@@ -497,7 +495,8 @@ def _check_scaling(call: Call, stream: Stream, current_count: int, target_count:
         raise errors.limit_exceeded(
             f"Stream {stream.name} was scaled {max_per_day} times in the last 24 hours."
         )
-    if not current_count <= 2 * target_count <= 4 * current_count:
+    # Half is rounded down, because AWS was recorded scaling three shards to one.
+    if not current_count // 2 <= target_count <= 2 * current_count:
         bound = "up over double" if target_count > current_count else "down below half"
         raise errors.limit_exceeded(
             f"UpdateShardCount cannot scale {bound} your current open shard count. Current open "

@@ -208,7 +208,14 @@ def test_the_shard_count_is_updated_to_even_ranges(
     assert max(sizes) - min(sizes) <= 1
 
 
-@pytest.mark.parametrize(("before", "after"), [(2, 5), (5, 2)])
+def test_three_shards_can_be_scaled_to_one(service: Service) -> None:
+    """Source: stackd's recordings of resharding. The API Reference allows only half."""
+    create(service, shards=3)
+    scale(service, 1)
+    assert open_ranges(service) == [(0, 2**128 - 1)]
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 5), (4, 1)])
 def test_one_scaling_is_at_most_double_and_at_least_half(
     service: Service, before: int, after: int
 ) -> None:

@@ -129,7 +129,7 @@ class ServiceThroughBoto3:
 
     async def _advance(self, step_ms: float) -> None:
         self.now_ms += step_ms
-        for stream in self.model.account.streams.values():
+        for stream in self.model.account.generations.values():
             for shard in stream.shards:
                 shard.notify()  # The real event loop does not notice that the clock has advanced.
 
