@@ -146,6 +146,29 @@ async def test_a_late_error_is_logged_and_its_records_are_read_again(stage, poli
     assert "in save_orders" in message
 
 
+async def test_a_redriven_batch_that_times_out_is_not_logged_as_a_lost_lease(stage, caplog):
+    caplog.set_level(logging.WARNING, "shardlane.consumer.failures")
+    redriven = []
+
+    async def save_orders(records):
+        if not worker.stats().counters.parked:
+            raise Park("not yet")
+        redriven.append(len(records))
+        try:
+            await asyncio.Future()
+        except asyncio.CancelledError:
+            raise ValueError("interrupted") from None
+
+    stage.put("1")
+    stage.put("2")
+    worker = stage.start_batches(save_orders, on_failure=one_attempt(stage, "park"))
+    await asyncio.sleep(2)
+    (result,) = (await worker.redrive(["k"], timeout_s=5)).values()
+    assert redriven == [2]
+    assert result.reason.endswith("the handler took more than 5 s")
+    assert "after its lease ended" not in caplog.text
+
+
 @POLICIES
 @SOURCES
 @pytest.mark.parametrize(("position", "expected"), [("horizon", "123"), ("latest", "3")])

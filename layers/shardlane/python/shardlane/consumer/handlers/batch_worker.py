@@ -235,7 +235,8 @@ class BatchWorker:
                 self._delay_next_call(error)
             await failures.finish(call[0], error)
         else:
-            if late := next((delivery for delivery in call if delivery.shard.closed), None):
+            leased = (delivery for delivery in call if not delivery.shard.is_redrive)
+            if late := next((delivery for delivery in leased if delivery.shard.closed), None):
                 failures.log.report_late_failure(late, error)
             if batch.first_failure is None:
                 batch.first_failure, batch.sink_works = (call, error), False
