@@ -5,8 +5,8 @@ Parameters:
     Type: String
     Description: A function with FAILURE_POLICY=park, PARKING_TABLE, PARKING_CONSUMER and
       REDRIVE_BATCH_SIZE in its environment. On a large stream, also set MAX_PARKED_KEYS. At that
-      limit, a failing record blocks its shard, and Lambda discards its batch when the mapping's
-      retries run out.
+      limit, a failing record blocks its shard, and Lambda discards it when the mapping's retries
+      run out.
   FunctionAlias:
     Type: String
     Default: ''
