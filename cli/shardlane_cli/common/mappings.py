@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from collections.abc import Mapping as Fields
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -24,6 +24,8 @@ INFINITE = -1
 retention period still applies."""
 UNKNOWN: Any = object()
 """The placeholder for a setting whose value is unknown until the template is deployed."""
+UNREAD_CONSUMERS = "stream consumers (needed only to detect a deregistered one)"
+"""How a report names the data that is missing if ListStreamConsumers fails."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +42,12 @@ class Mapping:
     """The ARN of the stream or of the stream consumer."""
     cross_account: bool = False
     """Whether the stream and its metrics are in a different AWS account from the function."""
+    is_consumer_deregistered: bool = False
+    """Whether the stream consumer is known to be deregistered. Registering its name again does not
+    repair the mapping, because the new consumer has another ARN."""
     state: str = "Enabled"
+    modified_ms: float | None = None
+    """The mapping's ``LastModified`` in epoch milliseconds. A template has none."""
     last_result: str = ""
     """The mapping's ``LastProcessingResult``, exactly as Lambda reports it."""
     batch_size: int = 100
@@ -74,6 +81,11 @@ class Mapping:
         return rest.rpartition(":")[0] if slash else None
 
     @property
+    def has_problem(self) -> bool:
+        """Whether ``LastProcessingResult`` reports a problem."""
+        return self.last_result.startswith("PROBLEM")
+
+    @property
     def is_endless(self) -> bool:
         return self.retries == INFINITE and self.age_s == INFINITE
 
@@ -83,12 +95,14 @@ def parse_mapping(fields: Fields[str, Any]) -> Mapping:
     filters = _get_nested(fields, "FilterCriteria", "Filters")
     filters = filters if isinstance(filters, list) else ()
     arns = f"{fields.get('FunctionArn')} {fields.get('EventSourceArn')}"
+    modified = fields.get("LastModified")
     return Mapping(
         uuid=fields.get("UUID", ""),
         function=parse_function_name(str(fields.get("FunctionArn", ""))),
         source_arn=fields.get("EventSourceArn") or "",  # A self-managed Kafka source has no ARN.
         cross_account=len(set(re.findall(r":(\d{12}):", arns))) > 1,
         state=fields.get("State", "Enabled"),
+        modified_ms=modified.timestamp() * 1000 if isinstance(modified, datetime) else None,
         last_result=fields.get("LastProcessingResult") or "",
         batch_size=_get_integer(fields, "BatchSize", 100),
         retries=_get_integer(fields, "MaximumRetryAttempts", INFINITE),
@@ -208,43 +222,45 @@ def find_mappings(
 ) -> list[Mapping]:
     """Returns the mappings that read the stream, directly or through a stream consumer.
 
-    If ``stream`` is None, returns all the Region's Kinesis mappings.
+    If ``stream`` is None, returns all the Region's Kinesis mappings, and does not check whether
+    their stream consumers are registered.
 
-    If ListStreamConsumers fails, this function searches all the Region's mappings instead. If that
-    search finds a mapping of the stream, the error is added to ``problems``. Otherwise, the error
-    is raised.
+    If ListStreamConsumers fails and the stream has a mapping, the error is added to ``problems``.
+    Without a mapping, the error is raised, because the stream may not exist.
     """
     if stream is None:
-        found = list(_list_mappings(clients))
-        return [
-            mapping for mapping in found if ":kinesis:" in mapping.source_arn and mapping.stream
-        ]
+        return _list_kinesis_mappings(clients)
     arn = stream_arn(clients, stream)
-    pages = clients("kinesis").get_paginator("list_stream_consumers").paginate(StreamARN=arn)
+    # Lambda's own filter needs the exact source ARN, which is unknown for a deregistered consumer.
+    found = [mapping for mapping in _list_kinesis_mappings(clients) if mapping.stream_arn == arn]
     try:
-        consumers = [consumer["ConsumerARN"] for page in pages for consumer in page["Consumers"]]
+        return mark_deregistered_consumers(clients, arn, found)
     except ClientError as error:
-        # Search all the Region's mappings instead. ListStreamConsumers fails for another account's
-        # stream, because a resource policy cannot grant that action.
-        if found := [mapping for mapping in _list_mappings(clients) if mapping.stream_arn == arn]:
-            if problems is not None:
-                problems.append(
-                    "stream consumers (the Region's mappings were searched instead, so none is "
-                    f"missing): {describe_aws_error(error)}"
-                )
-            return found
-        raise
+        # The call always fails for another account's stream, because a resource policy cannot grant
+        # that action.
+        if not found:
+            raise
+        if problems is not None:
+            problems.append(f"{UNREAD_CONSUMERS}: {describe_aws_error(error)}")
+        return found
+
+
+def mark_deregistered_consumers(
+    clients: Clients, arn: str, mappings: Sequence[Mapping]
+) -> list[Mapping]:
+    """Returns the mappings of the stream ``arn``, with ``is_consumer_deregistered`` set."""
+    pages = clients("kinesis").get_paginator("list_stream_consumers").paginate(StreamARN=arn)
+    sources = {arn, *pages.search("Consumers[?ConsumerStatus != 'DELETING'].ConsumerARN")}
     return [
-        mapping
-        for arn in (arn, *consumers)
-        for mapping in _list_mappings(clients, EventSourceArn=arn)
+        replace(mapping, is_consumer_deregistered=mapping.source_arn not in sources)
+        for mapping in mappings
     ]
 
 
-def _list_mappings(clients: Clients, **filters: str) -> Iterator[Mapping]:
-    pages = clients("lambda").get_paginator("list_event_source_mappings").paginate(**filters)
-    for page in pages:
-        yield from map(parse_mapping, page["EventSourceMappings"])
+def _list_kinesis_mappings(clients: Clients) -> list[Mapping]:
+    pages = clients("lambda").get_paginator("list_event_source_mappings").paginate()
+    found = (parse_mapping(fields) for page in pages for fields in page["EventSourceMappings"])
+    return [mapping for mapping in found if ":kinesis:" in mapping.source_arn and mapping.stream]
 
 
 # --- CloudWatch metrics -------------------------------------------------------------------------

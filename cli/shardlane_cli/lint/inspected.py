@@ -425,8 +425,14 @@ def inspect_stream(clients: Clients, stream: str) -> Inspection:
         function = get_section(read_configuration(mapping.function))
         if problem := describe_environment_error(function):
             inspection.notes.append(f"{mapping.function}: policy not checked: {problem}")
+        where = f"{mapping.function} ({mapping.uuid})"
+        if mapping.is_consumer_deregistered:
+            inspection.notes.append(
+                f"{where}: its stream consumer is no longer registered, so it cannot read the "
+                "stream; run shardlane stuck"
+            )
         reader = InspectedMapping(
-            f"{mapping.function} ({mapping.uuid})",
+            where,
             mapping.source_arn,
             mapping.consumer is not None,
             mapping,

@@ -86,8 +86,8 @@ RULES = {
         "A mapping has no retry or age limit, and its function does not park.",
     ),
     "no-on-failure": Rule(
-        "After the last retry, Lambda discards the records. Only the opt-in DroppedEventCount "
-        "metric shows the loss.",
+        "After the last retry, Lambda discards the records. Without a destination, even the "
+        "opt-in DroppedEventCount metric may not show the loss.",
         "Set DestinationConfig.OnFailure to an SQS queue, or to an S3 bucket to keep the payloads.",
         "A mapping has a retry or age limit, but no on-failure destination.",
     ),
@@ -111,7 +111,9 @@ RULES = {
     "tumbling-window": Rule(
         "Every response must return the window's state. KeyedBatchProcessor does not return it, so "
         "the state would be lost.",
-        "Remove the window, or process it without KeyedBatchProcessor and acknowledge this rule.",
+        "Remove the window, or process it without KeyedBatchProcessor and acknowledge this rule. "
+        "Without the processor, records that are left in the old parking lot are no longer "
+        "redriven, so follow docs/operations/changing-a-consumer.md#leave.",
         "A mapping has a tumbling window.",
     ),
     "empty-filter": Rule(
@@ -128,7 +130,8 @@ RULES = {
     ),
     "few-retries": Rule(
         "A timeout fails the whole batch, and KeyedBatchProcessor needs two timeouts to identify a "
-        "record that hangs. Lambda can discard the batch before that, with its healthy records.",
+        "record that hangs. Lambda can discard the record before that, with the healthy records of "
+        "its batch if bisecting is off.",
         "Set MaximumRetryAttempts to 10 or more, within which a shard advances after timeouts.",
         f"A mapping allows fewer than {MIN_RETRIES} retries, and its function does not park.",
     ),
@@ -139,9 +142,12 @@ RULES = {
         f"With park, set MaximumRetryAttempts to -1 or at least {MIN_RECOMMENDED_PARK_RETRIES}, "
         "and MaximumRecordAgeInSeconds to -1. That minimum lasts about an hour in a local "
         "simulation, but AWS does not document the delay between retries. With stop or drop, limit "
-        "both, for example to 10 and 3600. Lambda then discards a failing batch after 10 retries "
-        "or one hour. Resending it from an on-failure queue is unordered, and works only within "
-        "the stream's retention period. If you chose -1 with stop, acknowledge this rule.",
+        "both, for example to 10 and 3600. Lambda then discards a failing record after 10 retries "
+        "or one hour, with the rest of its batch if bisecting is off. With bisecting, each failing "
+        "record uses its own retries, so a run of bad records can block the shard until the age "
+        "limit discards healthy ones. Resending from an on-failure queue is unordered, and works "
+        "only within the stream's retention period. If you chose -1 with stop, acknowledge this "
+        "rule.",
         "The retry or age limit does not suit the function's `FAILURE_POLICY`.",
     ),
     "invalid-variable": Rule(
@@ -175,8 +181,9 @@ RULES = {
         f"The timeout in seconds times the memory in MB is below {MIN_TIMEOUT_TIMES_MEMORY:,}.",
     ),
     "large-records": Rule(
-        f"Lambda cannot receive a record of more than about {MAX_RECORD_KIB:,} KiB. It discards "
-        "such a record, and later records of the same key overtake it.",
+        f"Lambda cannot receive a record of more than about {MAX_RECORD_KIB:,} KiB. Such a "
+        "record blocks its shard while it uses all its retries, which can take hours. Lambda then "
+        "discards it, and later records of the same key overtake it.",
         f"Lower the stream's MaxRecordSizeInKiB to {MAX_RECORD_KIB}, or read it with a worker. If "
         "no producer sends such records, acknowledge this rule.",
         f"The stream accepts records of more than {MAX_RECORD_KIB:,} KiB.",

@@ -27,10 +27,12 @@ from shardlane_cli.common.aws import (
 )
 from shardlane_cli.common.mappings import (
     INFINITE,
+    UNREAD_CONSUMERS,
     Mapping,
     MetricSeries,
     describe_environment_error,
     find_mappings,
+    mark_deregistered_consumers,
     parse_mapping,
     read_metrics,
     strip_qualifier,
@@ -50,7 +52,7 @@ from shardlane_cli.lot.location import MAX_COUNTED_KEYS
 from shardlane_cli.redrive.destinations import open_queue
 from shardlane_cli.stuck.advice import Advice, forecast_outcome, suggest_actions
 from shardlane_cli.stuck.diagnosis import (
-    MAX_EVIDENCE_AGE_MS,
+    MAX_BACKLOG_EVIDENCE_AGE_MS,
     PERIOD_MS,
     BlockingRecord,
     Facts,
@@ -78,7 +80,12 @@ of empty pages."""
 MAX_BLOCKING_RECORDS = 10
 FAILURE_FIELDS = ("last_ms", "invocations", "attempts", "reason")
 
-_READING_METRICS = {"PolledEventCount", "InvokedEventCount", "SubscribeToShard.Success"}
+_READING_METRICS = {
+    "IteratorAge",
+    "PolledEventCount",
+    "InvokedEventCount",
+    "SubscribeToShard.Success",
+}
 _NO_FIELDS: Fields[str, Any] = {}
 _UNKNOWN_BACKLOG: tuple[int | None, int] = (None, 0)
 
@@ -152,7 +159,19 @@ class FactReader:
             known = read_optional(
                 read_errors, "mappings of other streams", mappings, self._list_stream_mappings
             )
-        return [self._read_mapping_facts(mapping, known, [*read_errors]) for mapping in mappings]
+        facts = []
+        for mapping in mappings:
+            errors = [*read_errors]
+            checked = self._check_consumer(mapping, errors) if stream is None else mapping
+            facts.append(self._read_mapping_facts(checked, known, errors))
+        return facts
+
+    def _check_consumer(self, mapping: Mapping, read_errors: list[str]) -> Mapping:
+        """Returns the mapping, marked if its stream consumer is known to be deregistered."""
+        if mapping.consumer is None or mapping.cross_account:
+            return mapping
+        mark = partial(mark_deregistered_consumers, self.clients, mapping.stream_arn, [mapping])
+        return read_optional(read_errors, UNREAD_CONSUMERS, [mapping], mark)[0]
 
     def _list_stream_mappings(self) -> list[Mapping]:
         """Returns the Region's mappings on Kinesis and DynamoDB streams."""
@@ -209,12 +228,12 @@ class FactReader:
     def _read_metrics(self, mapping: Mapping) -> MetricSeries:
         """Returns the metrics of the last ``window_s`` seconds.
 
-        Those that show reading cover at least ``MAX_EVIDENCE_AGE_MS``, because a subscription is
-        renewed only every five minutes, and its metric arrives late.
+        Those that show reading cover at least ``MAX_BACKLOG_EVIDENCE_AGE_MS``, because metrics
+        arrive late, and a subscription is renewed only every five minutes.
         """
         now_s, window_s = self.clock.wall_ms() / 1000, self.window_s
         metrics = read_metrics(
-            self.clients, mapping, now_s, max(window_s, MAX_EVIDENCE_AGE_MS // 1000)
+            self.clients, mapping, now_s, max(window_s, MAX_BACKLOG_EVIDENCE_AGE_MS // 1000)
         )
         start_ms = 1000 * (now_s - window_s) // PERIOD_MS * PERIOD_MS
         for name in metrics.keys() - _READING_METRICS:

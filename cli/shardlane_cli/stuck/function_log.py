@@ -41,6 +41,7 @@ _ERROR_LINE_PATTERN = re.compile(r"^\[ERROR\]\s+(?:\S+Z\s+\S+\s+)?(?P<kind>[A-Za
 _REPORT_LINE_PATTERN = re.compile(
     r"REPORT RequestId.*\sStatus: (?P<status>\w+)(?:\s+Error Type: (?P<kind>\S+))?"
 )
+_TIMEOUT_MESSAGE = "Task timed out after "
 _REQUEST_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
@@ -98,11 +99,11 @@ def summarize_log(lines: Iterable[Line]) -> LogSummary:
     runtime's lines about errors and timeouts.
     """
     failing: dict[str, FailureHistory] = {}
-    # Timeouts are keyed by request ID, because several log lines can report the same timeout.
-    errors: dict[tuple[object, str], str] = {}
+    errors: Counter[str] = Counter()
+    timeout_lines: Counter[tuple[str, bool]] = Counter()
     unconfirmed: dict[str, FailureHistory] = {}
     not_started, init_timeouts, early_endings = None, [], []
-    for index, (at_ms, text) in enumerate(sorted(lines)):
+    for at_ms, text in sorted(lines):
         fields = _parse_json_line(text)
         message = str(fields.get("message", "")) if fields else text
         entry = parse_failure_entry(fields, message)
@@ -119,16 +120,30 @@ def summarize_log(lines: Iterable[Line]) -> LogSummary:
             early_endings.append(at_ms)
         elif _is_init_timeout(text, fields):
             init_timeouts.append(at_ms)
-        elif kind := _parse_error_kind(text, fields):
-            request = _REQUEST_ID.search(text)
-            errors[request[0] if request and kind == "timeout" else index, kind] = kind
+        elif (kind := _parse_error_kind(text, fields)) and (
+            kind != "timeout" or _is_new_timeout(text, timeout_lines)
+        ):
+            errors[kind] += 1
     return LogSummary(
         failing=tuple(sorted(failing.values(), key=lambda record: record.last_ms)),
         not_started=not_started,
-        errors=tuple(Counter(errors.values()).most_common()),
+        errors=tuple(errors.most_common()),
         init_timeouts_ms=tuple(init_timeouts),
         early_endings_ms=tuple(early_endings),
     )
+
+
+def _is_new_timeout(text: str, timeout_lines: Counter[tuple[str, bool]]) -> bool:
+    """Adds a line to ``timeout_lines``, and returns whether it is the first about its timeout.
+
+    Lambda can log a timeout both as a message and in the invocation's report. The request ID alone
+    does not identify the timeout, because a retry of an unchanged batch repeats it. A request has
+    therefore timed out as often as its more frequent kind of line occurs.
+    """
+    request = found[0] if (found := _REQUEST_ID.search(text)) else ""
+    is_message = _TIMEOUT_MESSAGE in text
+    timeout_lines[request, is_message] += 1
+    return timeout_lines[request, is_message] > timeout_lines[request, not is_message]
 
 
 def _find_known_long_aggregate(
@@ -162,7 +177,7 @@ def _is_init_timeout(text: str, fields: dict[str, Any]) -> bool:
 
 def _parse_error_kind(text: str, fields: dict[str, Any]) -> str | None:
     """Returns the error type that the runtime reports, in the text or the JSON log format."""
-    if "Task timed out after " in text:
+    if _TIMEOUT_MESSAGE in text:
         return "timeout"
     if fields.get("type") == "platform.report" and isinstance(fields.get("record"), dict):
         status, kind = fields["record"].get("status"), fields["record"].get("errorType")

@@ -20,7 +20,7 @@ from shardlane_cli.lint.inspected import (
     Inspection,
     inspect_template,
 )
-from shardlane_cli.lint.rules import lint
+from shardlane_cli.lint.rules import RULES, lint
 from shardlane_cli.lint.template import Template, parse_template
 from shardlane_cli.main import main
 from tests.cli.made import QUEUE_ARN
@@ -331,3 +331,16 @@ def test_advice_that_would_replace_a_mapping_names_the_safe_procedure(inspection
     (finding,) = lint(inspection)
     assert "replaces" in finding.fix
     assert procedure in finding.fix
+
+
+@pytest.mark.parametrize(
+    ("rule", "warning"),
+    [
+        ("tumbling-window", "left in the old parking lot are no longer redriven"),
+        ("no-on-failure", "DroppedEventCount metric may not show the loss"),
+        ("policy-limits", "each failing record uses its own retries"),
+        ("large-records", "blocks its shard while it uses all its retries"),
+    ],
+)
+def test_a_rule_states_how_records_can_be_lost_or_blocked(rule, warning):
+    assert warning in f"{RULES[rule].reason} {RULES[rule].fix}"

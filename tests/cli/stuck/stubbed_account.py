@@ -75,7 +75,7 @@ def mapped(account: Account, *mappings: dict[str, Any]) -> None:
     """Queue the responses for a stream with these mappings and no stream consumers."""
     account.add("kinesis", "list_stream_consumers", {"Consumers": []}, StreamARN=STREAM_ARN)
     answer = {"EventSourceMappings": list(mappings)}
-    account.add("lambda", "list_event_source_mappings", answer, EventSourceArn=STREAM_ARN)
+    account.add("lambda", "list_event_source_mappings", answer)
 
 
 def measured(account: Account, **series: list[tuple[int, float]]) -> None:

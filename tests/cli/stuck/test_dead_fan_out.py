@@ -21,6 +21,9 @@ FAN_OUT = {
     "EventSourceArn": CONSUMER_ARN,
     "MetricsConfig": {"Metrics": ["EventCount"]},
 }
+REGISTERED = {"ConsumerARN": CONSUMER_ARN, "ConsumerStatus": "ACTIVE"}
+RECREATED = REGISTERED | {"ConsumerARN": CONSUMER_ARN.replace(":1780000000", ":1780000060")}
+JUST_CHANGED = {"LastModified": datetime.fromtimestamp((NOW_MS - MINUTE_MS) / 1000, UTC)}
 TABLE_STREAM_ARN = "arn:aws:dynamodb:eu-west-1:123456789012:table/orders/stream/2026"
 SUBSCRIPTIONS = "SubscribeToShard.Success"
 
@@ -48,8 +51,11 @@ def stuck(credentials, monkeypatch, capsys):
     clock = SteppedClock(NOW_MS / 1000)
     monkeypatch.setattr("shardlane_cli.stuck.command.SystemClock", lambda: clock)
 
-    def run(metrics, *options, other=None):
-        mappings = [FAN_OUT, *([FAN_OUT | {"UUID": "other"} | other] if other else [])]
+    def run(metrics, *options, other=None, own=None, consumers=(REGISTERED,)):
+        mappings = [
+            FAN_OUT | (own or {}),
+            *([FAN_OUT | {"UUID": "other"} | other] if other else []),
+        ]
         metrics, requests = {"Invocations": every(1)} | metrics, []
 
         def respond(model, **_):
@@ -57,7 +63,7 @@ def stuck(credentials, monkeypatch, capsys):
             listed = [each for each in mappings if source in (None, each["EventSourceArn"])]
             response = {
                 "ListEventSourceMappings": {"EventSourceMappings": listed},
-                "ListStreamConsumers": {"Consumers": [{"ConsumerARN": CONSUMER_ARN}]},
+                "ListStreamConsumers": {"Consumers": list(consumers)},
                 "DescribeStreamSummary": {"StreamDescriptionSummary": {}},
                 "FilterLogEvents": {"events": []},
             }.get(model.name, {})
@@ -126,6 +132,37 @@ def test_a_mapping_that_delivers_a_backlog_needs_no_new_subscription(stuck, othe
     metrics = {"IteratorAge": every(1, 900_000), SUBSCRIPTIONS: every(5, last=20)} | counts
     code, report = stuck(metrics, "--stream", STREAM_ARN, other=other)
     assert (code, report["status"]) == (0, "behind")
+
+
+@pytest.mark.parametrize("options", [[], ["--stream", STREAM_ARN]])
+@pytest.mark.parametrize(
+    "consumers",
+    [[], [RECREATED], [REGISTERED | {"ConsumerStatus": "DELETING"}]],
+    ids=["deregistered", "recreated", "deleting"],
+)
+def test_a_mapping_whose_consumer_is_gone_is_stuck_despite_subscriptions(stuck, consumers, options):
+    metrics = {SUBSCRIPTIONS: every(5), "IteratorAge": every(1)}
+    code, report = stuck(metrics, *options, own=JUST_CHANGED, consumers=consumers)
+    assert (code, report["status"]) == (1, "not polling")
+    assert report["notes"][0].endswith(f"no longer registered: {CONSUMER_ARN}")
+    assert "#switch-to-enhanced-fan-out" in report["advice"][0]
+
+
+def test_the_mapping_of_a_recreated_consumer_is_healthy_beside_the_old_one(stuck):
+    own = {"EventSourceArn": RECREATED["ConsumerARN"]}
+    old = {"EventSourceArn": CONSUMER_ARN}
+    code, report = stuck({SUBSCRIPTIONS: every(5)}, own=own, other=old, consumers=[RECREATED])
+    assert (code, report["status"]) == (1, "moving")
+
+
+def test_a_mapping_that_was_just_enabled_does_not_fail_the_command(stuck):
+    code, report = stuck({}, "--stream", STREAM_ARN, own=JUST_CHANGED)
+    assert (code, report["status"], report["stuck"]) == (0, "too early to tell", False)
+
+
+def test_a_short_window_does_not_miss_a_late_iterator_age(stuck):
+    metrics = {SUBSCRIPTIONS: every(5), "IteratorAge": every(1, 10_800_000, last=6)}
+    assert stuck(metrics, "--minutes", "5")[1]["status"] == "behind"
 
 
 def test_the_notes_of_a_short_window_count_only_that_window(stuck):

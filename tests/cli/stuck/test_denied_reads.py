@@ -128,6 +128,16 @@ def test_read_that_is_denied_alone_is_named_once_for_a_mapping(account, stuck, d
     assert all(f"{denied}: AccessDeniedException" in each for each in not_read(report))
 
 
+@pytest.mark.parametrize("options", [[], ["--stream", STREAM_ARN]])
+def test_a_consumer_that_cannot_be_listed_is_not_called_deregistered(account, capsys, options):
+    account.mappings = [MAPPING | {"EventSourceArn": CONSUMER_ARN}]
+    account.responses["GetMetricData"] = {"MetricDataResults": []}
+    account.denies = lambda operation, _: operation == "ListStreamConsumers"
+    assert main(["stuck", "--json", *options]) == 0
+    (reason,) = not_read(json.loads(capsys.readouterr().out))
+    assert "deregistered" in reason
+
+
 def test_denied_search_for_invocations_is_named(account, stuck):
     account.denies = lambda _, request: "REPORT" in request.get("filterPattern", "")
     assert "FilterLogEvents: AccessDeniedException" in not_read(stuck()[2])[0]

@@ -315,11 +315,15 @@ def test_forecast_of_retries_and_data_loss_follows_the_mapping_settings(
     assert forecast_outcome(known, None)[1:] == (None, None)  # A forecast needs the arrival time.
 
 
-def test_forecast_states_where_bisecting_splits_the_batch() -> None:
-    assert "in half" in forecast_outcome(facts(mapping=mapping(bisect=True)), None).next[1]
-    reported = forecast_outcome(facts(mapping=mapping(bisect=True, partial=True)), None)
-    assert "from the first failed record" in reported.next[0]
-    assert "at that record" in reported.next[1]
+@pytest.mark.parametrize("partial", [False, True])
+@pytest.mark.parametrize("destination", [None, QUEUE_ARN, BUCKET_ARN])
+def test_forecast_states_that_bisecting_isolates_each_failing_record(partial, destination) -> None:
+    known = facts(mapping=mapping(bisect=True, partial=partial, retries=3, on_failure=destination))
+    retry, split, run, outcome = forecast_outcome(known, None).next
+    assert ("from the first failed record" in retry) is partial
+    assert "splits the batch until the failing record is alone" in split
+    assert "Each failing record uses its own retries" in run
+    assert re.match(r"Lambda then \w+ the record\b", outcome)
 
 
 # --- the report -------------------------------------------------------------------------------

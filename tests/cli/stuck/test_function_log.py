@@ -156,6 +156,29 @@ def test_runtime_failures_are_counted_once_in_text_and_json_logs(texts, kind):
     assert summarize_log(healthy + filtered(texts)).errors == ((kind, 1),)
 
 
+TIMED_OUT = f"{REQUEST} Task timed out after 1.00 seconds"
+
+
+@pytest.mark.parametrize("lag_ms", [0, 999, 2_500])
+@pytest.mark.parametrize(
+    "texts",
+    [
+        [TIMED_OUT],
+        [f"{REPORT}\tStatus: timeout"],
+        [TIMED_OUT, f"{REPORT}\tStatus: timeout"],
+        [platform("runtimeDone", status="timeout"), platform(status="timeout")],
+        [json.dumps({"message": TIMED_OUT}), platform(status="timeout")],
+    ],
+)
+def test_each_timeout_counts_once_although_retries_repeat_the_request_id(texts, lag_ms):
+    log = [
+        Line(retry * 1_200 + index * lag_ms, text)
+        for retry in range(20)
+        for index, text in enumerate(texts)
+    ]
+    assert summarize_log(log).errors == (("timeout", 20),)
+
+
 @pytest.mark.parametrize(
     ("remark", "traceback"),
     [("", ""), (", which looks like an outage", ""), (", 1 parked", "\rTraceback (most recent")],
