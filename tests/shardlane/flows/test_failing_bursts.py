@@ -5,8 +5,12 @@ from dataclasses import replace
 import pytest
 
 from shardlane import FailurePolicy
+from shardlane.batch.scheduling.canaries import Canaries
 from shardlane_lab.aws.mapping_config import RECOMMENDED
 from shardlane_lab.incidents.simulation import Consumer, Simulation
+
+SEED = 2
+"""With this seed, no random canary happens to be the batch's last record."""
 
 
 def bad(start, end):
@@ -22,9 +26,9 @@ def failing_with(error, delay_s=None):
     return fault
 
 
-def handle_burst(consumer, fault, keys, seed=1):
+def handle_burst(consumer, fault, keys):
     """Returns the simulation once the healthy records are handled, or after 300 seconds."""
-    with Simulation(consumer, fault, seed=seed) as simulation:
+    with Simulation(consumer, fault, seed=SEED) as simulation:
         simulation.put(keys)
         healthy = [record for record in simulation.records if not record.key.startswith("bad")]
         while simulation.now_s < 300 and not all(record.done_s for record in healthy):
@@ -73,22 +77,52 @@ def test_failed_records_are_not_repeated_while_a_slow_canary_runs():
     assert max(record.calls for record in simulation.records) <= 20
 
 
-@pytest.mark.parametrize(("workers", "expected"), [(1, 2), (4, 5)])
-def test_a_dead_sink_gets_one_canary_after_those_that_ran_first(workers, expected):
+def list_calls_by_delivery(consumer, keys, seconds, seed=SEED):
+    """Runs a sink that refuses every record, and hangs on the keys that start with "hang"."""
     deliveries = []
 
     class Watched(Simulation):
         async def _invoke(self, event):
-            deliveries.append(set())
+            deliveries.append([])
             return await super()._invoke(event)
 
     def fault(record, environment):
-        deliveries[-1].add(record.index)
+        deliveries[-1].append(record.index)
+        if record.key.startswith("hang"):
+            return 100
         raise ConnectionRefusedError
 
-    with Watched(Consumer(on_failure=park_at_once, workers=workers), fault) as simulation:
-        simulation.put(bad(0, 100))
-        simulation.run(2)
-    canaries = {index for index in deliveries[0] if index >= 50}
+    with Watched(consumer, fault, seed=seed, first_redrive_s=3_600) as simulation:
+        simulation.put(keys)
+        simulation.run(seconds)
+    return deliveries
+
+
+@pytest.mark.parametrize(("workers", "expected"), [(1, 2), (4, 5)])
+def test_a_dead_sink_gets_one_canary_after_those_that_ran_first(workers, expected):
+    consumer = Consumer(on_failure=park_at_once, workers=workers)
+    first, *_ = list_calls_by_delivery(consumer, bad(0, 100), seconds=2)
+    canaries = {index for index in first if index >= 50}
     assert 99 in canaries
     assert 2 <= len(canaries) <= expected
+
+
+def test_no_new_record_starts_after_the_last_canary_has_failed(monkeypatch):
+    take_from_end, taken = Canaries.take_from_end, []
+
+    def watched(canaries, avoid):
+        taken.append(take_from_end(canaries, avoid))
+        return taken[-1]
+
+    monkeypatch.setattr(Canaries, "take_from_end", watched)
+    consumer = Consumer(
+        on_failure=lambda lot: FailurePolicy.park(lot, attempts=3), workers=16, work_s=0.01
+    )
+    first, *_ = list_calls_by_delivery(consumer, bad(0, 100), seconds=2, seed=4)
+    assert list(dict.fromkeys(first))[-1] == taken[0]
+
+
+def test_a_failed_record_does_not_wait_for_a_canary_that_has_hung():
+    consumer = Consumer(on_failure=park_at_once, work_s=0.05)
+    keys = [*bad(0, 6), "hang1", *bad(6, 12), "hang2"]
+    assert max(map(len, list_calls_by_delivery(consumer, keys, seconds=130))) <= len(keys)

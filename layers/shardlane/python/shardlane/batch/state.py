@@ -441,16 +441,18 @@ class Batch:
                 return
             self._continues_during_backoff = not may_stop
             due_s = self.clock.monotonic_s() + max(v.wait_ms for v in verdicts.values()) / 1000
+            canaries, hung = self._picker.canaries, self._picker.hung
             for position, verdict in verdicts.items():
-                awaits_canary = verdict.too_many_fail and self._picker.canaries.request(
-                    verdict, ran_s
-                )
+                awaits_canary = verdict.too_many_fail and canaries.request(verdict, ran_s, hung)
                 if awaits_canary or verdict.action is Action.RETRY:
                     self._results.retry(position, due_s, ran_s)
                 else:
                     self._results.apply(position, verdict)
-                # Pause later records, which would compete with this retry for the sink's capacity.
-                if verdict.is_extra_attempt:
+                # Pause later records, which would compete with this retry for the sink's capacity,
+                # or add to the calls of a sink on which a canary has already failed.
+                if verdict.is_extra_attempt or (
+                    awaits_canary and canaries.has_failed and position not in canaries.positions
+                ):
                     self._schedule.pause_after(position)
             if self._bulk is not None:
                 self._bulk.isolate(
