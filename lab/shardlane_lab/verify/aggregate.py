@@ -12,8 +12,8 @@ from shardlane.formats.aggregate import MAGIC
 from shardlane_lab.verify.plan import STOP_FAN_OUT
 
 AGGREGATE_KEY = "aggregate"
-"""The partition key of the aggregate and of all its parts. They share one key, because Lambda can
-drop a part whose key differs from the aggregate's."""
+"""The partition key of the aggregate and of all its parts. They share one key, because Lambda
+drops an aggregate that has a part outside its shard's hash key range."""
 PARTS = range(1_000_000, 1_000_250)
 """The record numbers of the parts. The parts fill two and a half batches. Only the check of the
 aggregate expects these numbers."""

@@ -66,6 +66,7 @@ def test_every_half_keeps_the_retries_that_its_batch_had_used(
         "abcd",
         report_batch_item_failures=True,
         maximum_retry_attempts=2,
+        undocumented=Undocumented(first_reported_is_halved=False),
     )
     expected = ["abcd", "abcd", "ab", "a", "a", "b", "b", "cd", "c", "c", "d", "d"]
     assert batches(trial) == expected

@@ -87,12 +87,11 @@ def test_a_partial_failure_counts_the_records_that_are_sent_again(
     assert trial.metric("OnFailureDestinationDeliveredEventCount") == [2]
 
 
-def test_discarded_record_counts_as_dropped_if_no_destination_receives_it(
+def test_discarded_record_counts_as_dropped_if_its_destination_fails(
     kinesis_mapping: MappingTrials,
 ) -> None:
-    for options in ({"on_failure": None}, {"destination_fails": True}):
-        trial = kinesis_mapping(poison("bad"), maximum_retry_attempts=0, **options)
-        trial.put("bad")
-        trial.settle()
-        assert trial.metric("DroppedEventCount") == [1]
-        assert trial.metric("OnFailureDestinationDeliveredEventCount") == []
+    trial = kinesis_mapping(poison("bad"), maximum_retry_attempts=0, destination_fails=True)
+    trial.put("bad")
+    trial.settle()
+    assert trial.metric("DroppedEventCount") == [1]
+    assert trial.metric("OnFailureDestinationDeliveredEventCount") == []

@@ -47,13 +47,13 @@ MUTANTS: dict[str, tuple[str, str, str, tuple[str, str]]] = {
     ),
     "the second half goes first": (
         "batches",
-        "return Decision(todo=_split_batch(batch))\n    return _retry",
-        "return Decision(todo=_split_batch(batch)[::-1])\n    return _retry",
+        "return Decision(todo=_split_batch(batch))\n    return _retry(batch",
+        "return Decision(todo=_split_batch(batch)[::-1])\n    return _retry(batch",
         ("bisect", "a_failed_batch_is_split_in_two_and_the_first_half_goes_first"),
     ),
     "a split starts the count of retries anew": (
         "batches",
-        "replace(batch, records=batch.records[middle:]),",
+        "Batch(batch.records[middle:], batch.retries),",
         "Batch(batch.records[middle:]),",
         ("bisect", "every_half_keeps_the_retries_that_its_batch_had_used"),
     ),

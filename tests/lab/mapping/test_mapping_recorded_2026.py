@@ -115,6 +115,8 @@ def test_polling_delivers_an_aggregate_with_a_part_of_another_shard(kinesis_mapp
 def test_an_explicit_hash_key_decides_the_shard_of_a_part(kinesis_mapping, key, hash_key, given):
     part = number_field(1, 0) + number_field(2, 0) + field(3, b"1")
     trial = kinesis_mapping(succeed, source="efo", shards=2)
-    trial.put(sealed(field(1, key.encode()) + field(2, hash_key.encode()) + field(3, part)), LOW_KEY)
+    trial.put(
+        sealed(field(1, key.encode()) + field(2, hash_key.encode()) + field(3, part)), LOW_KEY
+    )
     trial.settle()
     assert trial.given() == given

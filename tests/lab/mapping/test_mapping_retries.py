@@ -147,7 +147,7 @@ def test_a_message_that_cannot_be_delivered_is_counted_and_the_shard_goes_on(
 def test_record_too_large_for_any_event_is_discarded_alone(
     kinesis_mapping: MappingTrials,
 ) -> None:
-    trial = kinesis_mapping(succeed)
+    trial = kinesis_mapping(succeed, maximum_retry_attempts=1)
     size = {"StreamARN": trial.stream_arn, "MaxRecordSizeInKiB": 10_240}
     trial.do(trial.client.call("UpdateMaxRecordSize", size))
     trial.run(5)

@@ -89,6 +89,7 @@ def passing_evidence():
         stop = FunctionLog(found, label)
         for seq in SLOW[::3]:
             stop.invoke(range(seq, SENT), reported=seq)
+            stop.invoke(range(seq, SENT), reported=seq + 3)
         stop.invoke(range(SENT), [seq for seq in range(SENT) if seq != DISCARDED])
         stop.invoke([DISCARDED], [DISCARDED], "operator")
         found.resent[label] = 0, "1 message was sent again"

@@ -43,8 +43,9 @@ def judged(folder, template, plan=IMPATIENT):
 def test_the_command_checks_everything_that_does_not_need_aws(tmp_path):
     assert main(["verify", "--out", str(tmp_path)]) == 0
     text = " ".join((tmp_path / "report.txt").read_text("utf-8").split())
-    assert "10 passed, 0 failed, 3 partly checked, 1 not checked" in text
-    assert len(re.findall("- not checked", text)) == text.count(ONLY_AWS) == 4
+    assert "9 passed, 0 failed, 4 partly checked, 1 not checked" in text
+    assert len(re.findall("- not checked", text)) == text.count(ONLY_AWS) + 1 == 5
+    assert "not checked: A response that advances restores the used retries" in text
 
 
 def test_a_mapping_that_does_not_deliver_ends_the_run(folder):
@@ -77,7 +78,9 @@ def test_mappings_that_lose_records_fail_the_checks_for_loss(folder):
     template = with_mappings(read_assembly(folder), PARK, maximum_retry_attempts=0)
     template = with_mappings(template, PARK, bisect_batch_on_function_error=False)
     template = with_mappings(template, PARK_FAN_OUT, maximum_retry_attempts=0)
-    free_split = Undocumented(progress_restarts_retries=False, partial_split_is_free=True)
+    free_split = Undocumented(
+        progress_restarts_retries=False, partial_split_is_free=True, first_reported_is_halved=False
+    )
     template = with_mappings(template, STOP, STOP_FAN_OUT, undocumented=free_split)
     assert failed(judged(folder, template)) >= {"parking", "recovery", "outage", "retries"}
 

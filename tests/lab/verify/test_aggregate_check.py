@@ -51,7 +51,7 @@ def test_report_says_what_the_mapping_did(judge):
     status, text = judge()
     assert status == PASSED, text
     assert "part 140 failed in parts 100 to 199, and the retry resumed at part 100" in text
-    assert "unpacked and split; entries per delivery: 100, 100, 100, 50" in text
+    assert "unpacked and split; entries per delivery: 100, 100, 50, 50, 50" in text
     assert "kinesis.partitionKey, kinesis.sequenceNumber;" in text
     assert "fields that differ within a batch: kinesis.data;" in text
     assert ":ACCOUNT:stream/orders/consumer/function:" in text
@@ -66,7 +66,7 @@ def test_mapping_that_resumes_at_the_last_part_fails(judge, monkeypatch):
 
 
 def test_mapping_that_skips_parts_instead_of_retrying_fails(judge):
-    status, text = judge(maximum_retry_attempts=0)
+    status, text = judge(maximum_retry_attempts=0, bisect_batch_on_function_error=False)
     assert status == FAILED
     assert "no retry occurred" in text
 
@@ -98,7 +98,7 @@ def test_run_without_a_retry_is_not_checked(judge, monkeypatch):
     ("options", "observed"),
     [
         ({"source": "standard"}, "(not unpacked and not split"),
-        ({"batch_size": 250}, "(unpacked and not split"),
+        ({"batch_size": 250, "bisect_batch_on_function_error": False}, "(unpacked and not split"),
         ({"batch_size": 60}, "the retry resumed at part 120"),
     ],
 )
@@ -119,7 +119,7 @@ def test_parts_with_sub_sequence_numbers_pass(judge, monkeypatch):
 
 
 def test_parts_with_their_own_sequence_numbers_pass(judge, monkeypatch):
-    def renumber(record):
+    def renumber(record, hash_keys):
         first, parts = int(record.sequence_number), batches.unpack_aggregate(record)
         return [replace(part, sequence_number=str(first + part.index)) for part in parts]
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from shardlane_lab.verify.aggregate import PARTS
-from shardlane_lab.verify.checks import ASSUMPTIONS
+from shardlane_lab.verify.checks import ASSUMPTIONS, progress_restarts_retries
 from shardlane_lab.verify.evidence import Transition
 from shardlane_lab.verify.plan import KEYS, PARK, PARK_FAN_OUT, STOP, STOP_FAN_OUT
 from shardlane_lab.verify.report import NOT_CHECKED, PARTLY_CHECKED, PASSED, report, statuses
@@ -159,6 +159,17 @@ def test_every_assumption_has_a_false_case():
 def test_batches_too_small_to_reach_the_retry_limit_prove_nothing(evidence):
     edit(evidence, STOP, lambda x: x | {"records": x["records"][:4]} if "records" in x else x)
     assert statuses(evidence)["retries"] == PARTLY_CHECKED
+
+
+@pytest.mark.parametrize("label", [STOP, STOP_FAN_OUT])
+def test_splitting_a_batch_is_no_evidence_about_retries(evidence, label):
+    evidence.lines[label].clear()
+    log = FunctionLog(evidence, label)
+    for size in (100, 50, 25, 12, 6, 3, 1, 1):
+        log.invoke(range(size), reported=0)
+    log.invoke(range(SENT), range(SENT))
+    holds = [finding.holds for finding in progress_restarts_retries(evidence)]
+    assert holds == ([None, True] if label == STOP else [True, None])
 
 
 @pytest.mark.parametrize(

@@ -34,11 +34,14 @@ def observed(folder):
 
 def test_every_locally_checkable_assumption_passes(observed):
     findings = [each for assumption in ASSUMPTIONS for each in assumption.findings(observed)]
-    others = {each.observed for each in findings if not each.holds}
+    # The local mapping splits a failing batch, so no response advances after a retry.
+    (restoring,) = (each for each in findings if "restores" in each.claim)
+    assert restoring.holds is None
+    others = {each.observed for each in findings if not each.holds and each != restoring}
     assert others == {ONLY_AWS, ONLY_FULL}, report("", observed, [], "")
     passed = {name for name, status in statuses(observed).items() if status == PASSED}
     assert passed == {
-        *("schedule", "parking", "retries", "timeout", "environment", "on-failure", "resume"),
+        *("schedule", "parking", "timeout", "environment", "on-failure", "resume"),
         "aggregate",
     }
 
