@@ -128,7 +128,8 @@ class Limits:
     shards_per_account: PositiveInt | None = 20_000
     """The maximum number of open shards. The default is the quota in us-east-1."""
     scalings_per_day: PositiveInt | None = 10
-    """UpdateShardCount calls per stream in 24 hours. Each can at most double or halve the count."""
+    """UpdateShardCount calls per stream in 24 hours. Each can at most double or halve the count,
+    rounded down."""
     tags_per_resource: PositiveInt | None = 50
     memory_bytes: PositiveInt | None = 1024 * MIB
     """The total payload size of all streams. This is a local limit that AWS does not have."""
