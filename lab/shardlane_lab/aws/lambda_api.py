@@ -10,7 +10,7 @@ import json
 import re
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -55,6 +55,8 @@ class Mapped:
     identity: MappingIdentity
     result: str = "No records processed"
     """The mapping's ``LastProcessingResult``."""
+    modified_ms: float = field(default_factory=system_wall_ms)
+    """When the mapping was created or last updated."""
 
     def shape(self, state: str | None = None) -> dict[str, Any]:
         """Returns the GetEventSourceMapping response."""
@@ -68,7 +70,7 @@ class Mapped:
             "FunctionArn": arn,
             "State": state or ("Enabled" if spec.enabled else "Disabled"),
             "StateTransitionReason": "User action",
-            "LastModified": system_wall_ms() / 1000,
+            "LastModified": self.modified_ms / 1000,
             "LastProcessingResult": self.result,
             "DestinationConfig": {"OnFailure": destination},
             **spec.config.as_properties(),

@@ -127,6 +127,11 @@ def test_a_mapping_shows_its_parameters_and_state(client: Any) -> None:
     assert enabled["MetricsConfig"] == {"Metrics": ["EventCount"]}
 
 
+def test_last_modified_does_not_change_while_the_mapping_is_unchanged(client: Any) -> None:
+    first, second = (client.get_event_source_mapping(UUID=UUIDS[0]) for _ in range(2))
+    assert first["LastModified"] == second["LastModified"]
+
+
 def test_a_function_is_described_and_invoked(client: Any) -> None:
     described = client.get_function_configuration(FunctionName="billing")
     assert described["Timeout"] == 60
