@@ -32,7 +32,7 @@ Parameters:
     AllowedPattern: '([1-9][0-9]*)?'
     ConstraintDescription: must be empty or an integer of at least 1
     Description: Limits the number of parked keys. At the limit, a failing record of another key
-      blocks its shard, and Lambda discards its batch when the mapping's retries run out.
+      blocks its shard, and Lambda discards it when the mapping's retries run out.
   ParkedKeysThreshold:
     Type: Number
     Default: 100

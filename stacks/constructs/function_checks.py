@@ -66,8 +66,8 @@ def warnings_about(
 
 def _limit_warnings(function: lambda_.IFunction, props: MappingProps) -> Iterator[tuple[str, str]]:
     risk = (
-        f"A record that hangs costs {TIMEOUTS_PER_HANG} Lambda timeouts, so Lambda can discard its "
-        "batch, including healthy records, before the failure policy applies."
+        f"A record that hangs costs {TIMEOUTS_PER_HANG} Lambda timeouts, so Lambda can discard it, "
+        "and possibly healthy records, before the failure policy applies."
     )
     retries = math.inf if props.retries == ENDLESS_RETRIES else props.retries
     if retries < TIMEOUTS_PER_HANG:
@@ -131,8 +131,10 @@ def _record_warnings(source: StreamSource) -> Iterator[tuple[str, str]]:
         yield (
             "shardlane:large-records",
             f"The stream accepts records of {source.max_record_kib} KiB, but Lambda cannot receive "
-            f"one above about {MAX_RECORD_KIB} KiB. It discards such a record, and later records "
-            "with the same key overtake it. Lower the stream's limit, or use the worker.",
+            f"one above about {MAX_RECORD_KIB} KiB. Such a record blocks its shard until it "
+            "reaches the mapping's retry or age limit, which under park probably takes hours. "
+            "Lambda then discards it, and later records with the same key overtake it. Lower the "
+            "stream's limit, or use the worker.",
         )
 
 

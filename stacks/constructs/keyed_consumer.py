@@ -61,9 +61,9 @@ class KeyedConsumer(Construct):
         redrive_every_min: The minutes between scheduled redrives, from 1 to 1,440.
         paused: `True` disables the mapping and the function's redrives. The position and the lot
             are kept, and synthesis states how long the pause can last. Deploy `False` to resume.
-            If you omit it, deployments leave the mapping's state as it is, so pass `False` from
-            the start if reverting a pause should resume the mapping. `False` does not enable an
-            adopted event source that has `enabled=False`.
+            It is unconfirmed whether a deployment that omits it keeps the mapping's state, so set
+            `True` before any deployment if the mapping is disabled. `False` also ends a pause that
+            was made by hand, but does not enable an adopted event source that has `enabled=False`.
         max_parked_keys: Limits the number of parked keys, which keeps a large stream fast. At the
             limit, a failing record of another key blocks its shard and uses the mapping's retries,
             as under `stop`. If a function's consumers have different limits, the lowest applies.
@@ -183,7 +183,7 @@ class KeyedConsumer(Construct):
         resource.maximum_batching_window_in_seconds = props.batching_window_s
         resource.parallelization_factor = props.parallelization_factor
         resource.maximum_retry_attempts = props.retries
-        # The age is always set, because an update that omits it keeps the previous value.
+        # The age is always set, so that it replaces the value of an adopted event source.
         resource.maximum_record_age_in_seconds = props.age_s
         resource.bisect_batch_on_function_error = props.bisect_on_error
         # Without this, Lambda ignores the response and treats a partial failure as a success.
@@ -313,11 +313,10 @@ def _changes_key_policy(grant: iam.Grant) -> bool:
 
 
 def _set_state(resource: lambda_.CfnEventSourceMapping, paused: bool | None) -> None:
-    """Disables or enables the mapping, or leaves its state unchanged if ``paused`` is ``None``.
+    """Disables or enables the mapping, or omits ``Enabled`` if ``paused`` is ``None``.
 
-    An update without ``Enabled`` keeps the mapping's state, so resuming must set that property.
-    With ``None``, the property is not set, so a deployment does not enable a mapping that an
-    operator has disabled.
+    Setting that property would enable a mapping that an operator has disabled. Omitting it may do
+    so too: CloudFormation resets other omitted properties, and this one has not been observed.
     """
     if paused:
         resource.enabled = False
@@ -351,8 +350,8 @@ def _pause_warnings(
         "shardlane:paused",
         "The consumer is paused: its mapping and all redrives of its function are disabled. "
         f"{pause.describe_limit(hours)} Resume before then, and earlier if the consumer was "
-        f"already behind. {alarm} To resume, set paused to false. Removing the setting does not "
-        "resume the mapping, and neither does reverting the commit that added it.",
+        f"already behind. {alarm} To resume, set paused to false. It is unconfirmed whether "
+        "removing the setting, or reverting the commit that added it, resumes the mapping.",
     )
     if starting_position == "LATEST":
         yield (

@@ -17,6 +17,11 @@ from .package_checks import add_package_check
 from .parking_lot import LotPart
 from .redrive_schedule import RedriveSchedule
 
+_LEFT_RECORDS = (
+    "That does not move any records: those left in the old lot are no longer redriven. Save them "
+    "with `shardlane export --table TABLE --consumer ID --all --all-records --output FILE`."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Member:
@@ -109,7 +114,8 @@ def _warn_if_overridden(member: Member, last: Member) -> None:
             f"use {_describe(last.part)}. Records in the unused lot are not redriven, newer "
             "records overtake them, and its alarms get no data. Check it with "
             f"`shardlane parked --table TABLE --consumer {member.part.consumer}`, "
-            f"then pass the `part` of {last.construct.node.id} as this construct's `consumer`.",
+            f"then pass the `part` of {last.construct.node.id} as this construct's `consumer`. "
+            f"{_LEFT_RECORDS}",
         )
     if member.props.policy is not last.props.policy:
         warn(
@@ -133,7 +139,7 @@ def _warn_if_different(member: Member, other: Member) -> None:
             f"is used, because {cause}. Records in the lot that the function's variables do not "
             "name are not redriven, and newer records overtake them. Check that lot with "
             "`shardlane parked --table TABLE --consumer ID`, then give both consumers the `part` "
-            "that is in use.",
+            f"that is in use. {_LEFT_RECORDS}",
         )
     if member.props.policy is not other.props.policy:
         warn(

@@ -230,6 +230,7 @@ def test_separate_lots_keep_the_last_one_and_name_what_is_overridden(made):
     for name, text in (("orders", orders), ("returns", returns)):
         assert f"separate/{name}/Lot (consumer '{name}') is not used" in text
         assert "use separate/refunds/Lot" in text
+        assert "those left in the old lot are no longer redriven" in text
 
 
 def test_aliases_of_one_function_share_a_lot(made):

@@ -62,7 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--whole-range",
         action="store_true",
         help="with --from-sqs, send every record in a batch's sequence number range, even if "
-        "some of them were not in the batch",
+        "some of them were not in the batch; their older values can overwrite newer ones",
     )
     add(
         "--give-up",

@@ -47,7 +47,8 @@ def find_range_problem(
         return (
             f"the batch had {message.size} of the {found} records in its range, because the "
             "mapping uses a filter or a ParallelizationFactor above 1. --whole-range sends all of "
-            "them, including records that were filtered out or already processed"
+            "them, including records that were filtered out or already processed. Their older "
+            "values can overwrite newer ones, even for keys that never failed"
         )
     return None
 

@@ -131,7 +131,7 @@ def test_drop_alone_discards_healthy_orders(deploy, mapping_of):
 
 def test_the_mapping_limits_of_drop_discard_orders(deploy, printed, mapping_of):
     function = deploy(printed, mapping_of(DROP))
-    orders = function.run_outage(ConnectionError, keys=20)
+    orders = function.run_outage(ConnectionError, keys=60)
     assert function.trial.on_failure
     assert len(function.committed) < len(orders)
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.docs.blocks import named
 
-BILLED = {"park": [1, 4], "stop": [1], "drop": [1, 3, 4]}
+BILLED = {"park": [1, 4], "stop": [1, 3, 4], "drop": [1, 3, 4]}
 ORDERS = [
     ({"id": 1, "cents": 1200}, "alice"),
     ({"id": 2}, "bob"),
@@ -49,7 +49,7 @@ def billed(log):
     return [line.order for line in log if line.msg == "Billed"]
 
 
-@pytest.mark.parametrize(("policy", "discarded"), [("park", 0), ("stop", 3), ("drop", 0)])
+@pytest.mark.parametrize(("policy", "discarded"), [("park", 0), ("stop", 1), ("drop", 0)])
 def test_each_policy_bills_the_orders_in_the_table(start, log, policy, discarded):
     trial, _ = start(policy)
     trial.run(300)

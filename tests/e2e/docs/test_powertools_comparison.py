@@ -45,17 +45,24 @@ def orders(numbers):
 
 
 @pytest.mark.parametrize("source", ["standard", "efo"])
-@pytest.mark.parametrize(("policy", "billed"), [("powertools", 48), ("park", 48), ("stop", 0)])
-def test_only_stop_discards_the_records_behind_a_bad_one(kinesis_mapping, source, policy, billed):
+@pytest.mark.parametrize(
+    ("policy", "bisects", "billed"),
+    [("powertools", False, 48), ("park", False, 48), ("stop", False, 0), ("stop", True, 48)],
+)
+def test_only_stop_without_bisecting_discards_the_records_behind_a_bad_one(
+    kinesis_mapping, source, policy, bisects, billed
+):
     app = Billing(policy)
-    trial = kinesis_mapping(app, source=source, **DEFAULT_LIMITS)
+    trial = kinesis_mapping(
+        app, source=source, bisect_batch_on_function_error=bisects, **DEFAULT_LIMITS
+    )
     trial.put_all([({}, "mallory"), *orders(range(48))])
     trial.settle()
     assert len(app.billed) == billed
 
 
 @pytest.mark.parametrize("policy", ["stop", "drop"])
-def test_an_outage_costs_more_than_with_powertools_except_at_the_highest_limits(
+def test_an_outage_costs_as_much_as_with_powertools_except_at_the_highest_limits(
     kinesis_mapping, policy
 ):
     def lost(policy, limits):
@@ -69,16 +76,26 @@ def test_an_outage_costs_more_than_with_powertools_except_at_the_highest_limits(
         trial.settle()
         return 240 - len(app.billed)
 
-    assert lost(policy, DEFAULT_LIMITS) > 10 * lost("powertools", DEFAULT_LIMITS) > 0
+    assert lost(policy, DEFAULT_LIMITS) == lost("powertools", DEFAULT_LIMITS) > 0
     assert lost(policy, HIGHEST_LIMITS) == 0
 
 
-def test_raising_lets_a_run_of_bad_records_outlast_the_age_limit(kinesis_mapping):
-    def billed(**options):
-        app = Billing("stop", **options)
-        trial = kinesis_mapping(app, **DEFAULT_LIMITS)
-        trial.put_all([({}, "mallory")] * 40 + orders(range(160)))
-        trial.run(2 * DEFAULTS.age_s)
-        return len(app.billed)
-
-    assert (billed(), billed(raise_on_entire_batch_failure=True)) == (100, 0)
+@pytest.mark.parametrize(
+    ("policy", "options", "bad_count", "billed"),
+    [
+        ("stop", {}, 40, 0),
+        ("stop", {"raise_on_entire_batch_failure": True}, 40, 0),
+        ("powertools", {}, 40, 60),
+        ("park", {}, 40, 160),
+        ("drop", {}, 40, 160),
+        ("drop", {}, 600, 0),
+    ],
+)
+def test_a_run_of_bad_records_can_outlast_the_age_limit(
+    kinesis_mapping, policy, options, bad_count, billed
+):
+    app = Billing(policy, **options)
+    trial = kinesis_mapping(app, **DEFAULT_LIMITS)
+    trial.put_all([({}, f"bad-{number}") for number in range(bad_count)] + orders(range(160)))
+    trial.settle(2 * DEFAULTS.age_s)
+    assert len(app.billed) == billed

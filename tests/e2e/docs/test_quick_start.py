@@ -73,9 +73,9 @@ def test_removing_parked_test_orders_bills_only_the_real_order_behind_them(proje
     output = run_beside_the_app(
         project,
         commands("send"),
-        "until grep -qs ': 500' all.jsonl; do rm -f all.jsonl",
-        "shardlane export --function billing --key bob --all-records --output all.jsonl; done",
-        "grep -v ': 500' all.jsonl > tests.jsonl",
+        "until grep -qs ': 500' bob.jsonl; do rm -f bob.jsonl",
+        f"{named('billing-export-test-records').text.strip()}; done",
+        "grep -v ': 500' bob.jsonl > tests.jsonl",
         "shardlane skip --function billing --from-file tests.jsonl --yes",
     )
 

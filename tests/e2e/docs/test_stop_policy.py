@@ -55,7 +55,9 @@ def test_the_stated_limits_are_those_of_the_construct_and_the_terraform_module()
     assert f"local.parks ? -1 : {DEFAULTS.age_s})" in module
 
 
-def test_the_default_app_discards_the_records_of_the_example(stop_assembly, kinesis_mapping):
+def test_the_default_app_discards_only_the_bad_record_within_two_minutes(
+    stop_assembly, kinesis_mapping
+):
     config, billed = read_assembly(stop_assembly).mappings[0].config, []
     trial = kinesis_mapping(stopping_function(billed), config=config)
     for number in range(22):
@@ -65,7 +67,7 @@ def test_the_default_app_discards_the_records_of_the_example(stop_assembly, kine
     trial.settle()
 
     assert elapsed_s == pytest.approx(100, abs=10)
-    assert (billed, discarded(trial)) == ([0], 21)
+    assert (billed, discarded(trial)) == ([0, *range(2, 22)], 1)
 
 
 def test_the_default_app_discards_a_healthy_backlog_after_an_hour(stop_assembly, kinesis_mapping):

@@ -33,7 +33,7 @@ def failure_policy(
 ) -> OnFailure:
     """Build the failure policy from the variables that the ``KeyedConsumer`` construct sets.
 
-    With the policy ``stop``, Lambda discards a failing batch at the mapping's retry or age limit.
+    With the policy ``stop``, Lambda discards a failing record at the mapping's retry or age limit.
     See docs/concepts/parking.md#stop-discards-records-by-default.
 
     Args:

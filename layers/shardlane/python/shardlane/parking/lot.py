@@ -79,7 +79,7 @@ class ParkingLot:
         table: The name or ARN of a DynamoDB table with the string keys ``pk`` and ``sk``.
         max_parked_keys: While this many keys are parked, a failing record of another key blocks
             its shard instead of being parked, and uses the mapping's retries as under ``stop``.
-            Lambda discards the batch when they run out.
+            Lambda discards the record when they run out.
             Each concurrent invocation, or handler call of a worker, can exceed the limit by one
             key. By default there is no limit.
         store: A store to use instead of ``table``, such as a ``MemoryParkingStore``.
