@@ -38,7 +38,7 @@ check "few_retries" {
 check "short_record_age" {
   assert {
     condition     = local.age_s == -1 || local.age_s > local.hang_s || contains(var.acknowledged_warnings, "short-record-age")
-    error_message = "max_record_age_s is ${local.age_s}. A record that hangs costs 2 Lambda timeouts, so Lambda can discard it, and possibly healthy records, before the failure policy applies. Use well over ${local.hang_s}, or shorten the function's timeout."
+    error_message = "max_record_age_s is ${local.age_s}. A record that hangs costs 2 Lambda timeouts, so Lambda can discard its batch, including healthy records, before the failure policy applies. Use well over ${local.hang_s}, or shorten the function's timeout."
   }
 }
 

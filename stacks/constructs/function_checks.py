@@ -65,16 +65,14 @@ def warnings_about(
 
 
 def _limit_warnings(function: lambda_.IFunction, props: MappingProps) -> Iterator[tuple[str, str]]:
-    risk = (
-        f"A record that hangs costs {TIMEOUTS_PER_HANG} Lambda timeouts, so Lambda can discard it, "
-        "and possibly healthy records, before the failure policy applies."
-    )
+    risk = f"A record that hangs costs {TIMEOUTS_PER_HANG} Lambda timeouts, so Lambda can discard"
     retries = math.inf if props.retries == ENDLESS_RETRIES else props.retries
     if retries < TIMEOUTS_PER_HANG:
         yield (
             "shardlane:few-retries",
-            f"retry_attempts is {props.retries}. {risk} Use at least {TIMEOUTS_PER_HANG}, or omit "
-            "the setting.",
+            f"retry_attempts is {props.retries}. {risk} it before the failure policy applies. "
+            "Without bisecting, that includes the healthy records of its batch. Use at least "
+            f"{TIMEOUTS_PER_HANG}, or omit the setting.",
         )
     elif props.policy is Policy.PARK and retries < MIN_RECOMMENDED_PARK_RETRIES:
         yield (
@@ -86,8 +84,9 @@ def _limit_warnings(function: lambda_.IFunction, props: MappingProps) -> Iterato
     if props.age_s != ENDLESS_AGE_S and props.age_s <= hang_s:
         yield (
             "shardlane:short-record-age",
-            f"max_record_age_s is {props.age_s}. {risk} Use well over {hang_s}, or shorten the "
-            "function's timeout.",
+            f"max_record_age_s is {props.age_s}. {risk} its batch, including healthy records, "
+            f"before the failure policy applies. Use well over {hang_s}, or shorten the function's "
+            "timeout.",
         )
 
 

@@ -107,7 +107,8 @@ def test_a_ten_minute_outage_discards_records_only_at_the_default_limits(
         assert (sorted(billed), trial.on_failure) == (list(sent), [])
         assert_complete_and_ordered(sent, billed)
     else:
-        assert len(billed) < len(sent) / 2
+        # Each record uses its own retries, which last about 95 seconds.
+        assert billed == list(sent)[6:]
 
 
 @pytest.mark.parametrize("age_s", [-2, 0, 59, 604_801])
