@@ -31,7 +31,7 @@ from shardlane.handling.settlement import Settlement
 from shardlane.outcome import BatchOutcome
 from shardlane.policy import Action, Drop, Verdict
 from shardlane.record import get_stream_sort_key, has_only_standard_fields
-from shardlane.support.tracebacks import format_error_stack, format_running_stack
+from shardlane.support.tracebacks import ErrorText, format_error_stack, format_running_stack
 
 MAX_CALLS_IN_NOTE = 16
 """The maximum number of running calls that are saved in a note at a timeout.
@@ -255,6 +255,22 @@ class Batch:
         call.thread_id, call.coroutine = threading.get_ident(), coroutine
         return call.group
 
+    def release_failed_calls(self, group: list[int]) -> None:
+        """Release the earlier calls of records whose retry is starting. See ``ErrorText``.
+
+        This is not done when the retry is scheduled, because the exception must be reported if the
+        retry never starts.
+        """
+        with self._lock:
+            first_errors = self._results.get_first_errors(group)
+        texts = {position: self.policies.to_text(error) for position, error in first_errors.items()}
+        with self._lock:
+            if self._is_closed:
+                return
+            released = self._results.replace_errors(texts)
+            released += [self._contexts.pop(position, None) for position in group]
+        del released  # Finalizers can block, so they must run outside the lock.
+
     def shrink_bulk_call(
         self, group: list[int], invalid: Collection[int], stop: int | None
     ) -> list[int]:
@@ -466,18 +482,18 @@ class Batch:
         wait until ``end_bulk_call``.
         """
         assert self._bulk is not None
-        bulk, now_s = self._bulk, self.clock.monotonic_s()
+        bulk, text, now_s = self._bulk, self.policies.to_text(error), self.clock.monotonic_s()
         with self._lock:
             if self._is_closed:
                 return False
-            bulk.wait(group, error, epoch_ms(self.clock) - ran_s * 1000)
+            bulk.wait(group, text, epoch_ms(self.clock) - ran_s * 1000)
             step, position = bulk.outage_search.next_step, group[0]
             if step is OutageStep.WAIT:
                 return False
             if not (self.may_start(now_s) and self.budget.fits(now_s + ran_s)):
                 if step is OutageStep.CHECK_RECORD:
                     # Split the call, so that the next delivery makes smaller calls.
-                    bulk.halve(group, error)
+                    bulk.halve(group, text)
                 return False
             # To test the sink, pick a random key's first record. Under the ``stop`` policy, use the
             # call's first record instead, because a later record could be delivered again and
@@ -491,7 +507,7 @@ class Batch:
                 candidates = self._schedule.exclude_blocked(group) or group[:1]
                 keys = [self.records.keys[position] for position in candidates]
                 position = candidates[pick_solo_call_index(keys, self.settlement.draw())]
-            bulk.begin_solo_call(position, SoloCall(group, error, step))
+            bulk.begin_solo_call(position, SoloCall(group, text, step))
             self._schedule.put_back(position)
             return True
 
@@ -534,8 +550,9 @@ class Batch:
     def split(self, group: list[int], error: Exception) -> None:
         """Halve a failed bulk call, and schedule its records again as smaller calls."""
         assert self._bulk is not None
+        text = self.policies.to_text(error)
         with self._lock:
-            self._bulk.halve(group, error)
+            self._bulk.halve(group, text)
             self._schedule.release_group(group)
             self._schedule.put_back(group[0])
 
@@ -574,6 +591,11 @@ class Batch:
         """Return the calls that were running at ``close``."""
         with self._lock:
             return [self._running[position] for position in sorted(self._running)]
+
+    def get_failed_positions(self) -> set[int]:
+        """Return the positions of the failed records, including those whose retry is running."""
+        with self._lock:
+            return set(self._results.errors)
 
     def get_failed_time_s(self, position: int) -> float:
         """Return how long the record's failed attempts took."""
@@ -653,7 +675,7 @@ class Batch:
         """Return the handler's values, the errors, and the positions parked without a call."""
         with self._lock:
             results = self._results
-            return results.values, dict(results.errors), set(results.parked_behind)
+            return results.values, results.get_exceptions(), set(results.parked_behind)
 
     def get_context(self, position: int) -> SavedContext | None:
         with self._lock:
@@ -670,15 +692,15 @@ class Batch:
             self._results.attempts.clear()
             self.keys.errors.clear()
             self._contexts.clear()
-            if self._bulk is not None:
-                self._bulk.forget_errors()
 
     def outcome(self) -> BatchOutcome:
         results, keys = self._results, self.keys
         with self._lock:
             unsettled = self._schedule.unsettled()
             received, parked = len(results.values), results.parked + len(results.parked_behind)
-            failed = {} if self._bulk is None else self._bulk.get_unexplained_errors()
+            failed: dict[int, Exception | ErrorText] = {}
+            if self._bulk is not None:
+                failed |= self._bulk.get_unexplained_errors()
             failed |= {
                 position: attempts.first_error for position, attempts in results.attempts.items()
             }

@@ -113,7 +113,10 @@ def wrap_hidden_async_handler(handler: Handler) -> Handler:
     @wraps(handler)
     async def await_handler(*args: Any, **kwargs: Any) -> Any:
         result = handler(*args, **kwargs)
-        return await result if inspect.isawaitable(result) else result
+        try:
+            return await result if inspect.isawaitable(result) else result
+        finally:
+            del result  # A future's error would form a reference cycle with this frame.
 
     return await_handler
 

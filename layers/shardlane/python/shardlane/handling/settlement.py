@@ -15,6 +15,7 @@ from shardlane.handling.limits.state import LimitState
 from shardlane.handling.rules import DropLimit
 from shardlane.policy import Action, Policies, Verdict
 from shardlane.record import Record
+from shardlane.support.tracebacks import ErrorText
 
 if TYPE_CHECKING:
     from shardlane.parking.keys import ParkedKey
@@ -192,7 +193,7 @@ class Settlement:
         attempts: int,
         *,
         last: bool = False,
-        first_error: Exception | None = None,
+        first_error: Exception | ErrorText | None = None,
         hold_ms: float = 0,
         holder: str = "",
         batch_keys: int = 0,

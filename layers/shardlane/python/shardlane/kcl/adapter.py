@@ -189,7 +189,7 @@ class KeyedRecordProcessor:
         return dict(response[METADATA_KEY][REDRIVE])
 
     def _create_processor(self) -> KeyedBatchProcessor:
-        processor = KeyedBatchProcessor(**self._settings)
+        processor = _OutcomeOnlyProcessor(**self._settings)
         if processor.metrics is not None and self._write_metrics is not None:
             processor.metrics.write_line = self._write_metrics
         return processor
@@ -267,6 +267,17 @@ class KeyedRecordProcessor:
         ).to_event()
         # The sub-sequence number is always set, to mark the record as already deaggregated.
         return {**entry, METADATA_KEY: {"sub_sequence_number": record.sub_sequence_number or 0}}
+
+
+class _OutcomeOnlyProcessor(KeyedBatchProcessor):
+    """A processor that keeps no result for each record, because the adapter reads none.
+
+    The exceptions would accumulate during a redrive. A batch's exceptions would also keep their
+    calls' locks until the shard's next batch, and so block the redrive of a parked record.
+    """
+
+    def _report_results(self, processed: object, batch: object, outcome: object) -> None:
+        """Do nothing."""
 
 
 class _CrashMarker:

@@ -16,7 +16,7 @@ from itertools import takewhile
 from math import inf
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardlane.errors import HandlerTimeout
 
@@ -40,6 +40,20 @@ _HANDLER_CALLER_MODULES = (
 # exceptions.
 _PYDANTIC_INPUT_PATTERN = r"(?s), input_value=.*?(?:(?=, input_type=\w+\])|\Z)"
 _SQLALCHEMY_PARAMETERS_PATTERN = r"\[parameters: .*"
+
+
+class ErrorText(NamedTuple):
+    """The description of an earlier attempt's error, which is kept in place of the exception.
+
+    An exception keeps its call's variables alive, including connections and the locks that they
+    hold. A record's exception must therefore be released before its retry starts.
+    """
+
+    reason: str
+    unredacted_reason: str
+    """The reason with the exception's message. It is only compared, and never logged or stored."""
+    traceback: str
+    is_outage: bool
 
 
 def reason_of(error: BaseException, *, messages: bool = True) -> str:

@@ -60,7 +60,10 @@ class MaybeAsync:
         result = call(argument)
         if inspect.isawaitable(result):
             self.has_returned_awaitable = True
-            return await result
+            try:
+                return await result
+            finally:
+                del result  # A future's error would form a reference cycle with this frame.
         # Reject a handler that uses the loop but has never returned an awaitable. It may have
         # started a task that nothing awaits.
         if not self.has_returned_awaitable:

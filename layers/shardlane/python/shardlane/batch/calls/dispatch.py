@@ -44,7 +44,7 @@ class Dispatcher:
         self._failures = failures
         self._parking = failures.parking
         self._failed: set[int] = set()
-        """The positions whose entries a failed call may have changed."""
+        """The positions that were part of a failed call, which may have changed their entries."""
         self.has_aborted_transaction = False
         """Whether any call has failed with an aborted-transaction error, even if a later attempt
         had another result."""
@@ -75,6 +75,8 @@ class Dispatcher:
         ``coroutine`` is the coroutine that will call the handler, if the handler is async.
         """
         group = self.batch.enter_call(position, coroutine)
+        if self._failed and not self._failed.isdisjoint(group):
+            self.batch.release_failed_calls(group)
         return (
             self._select_valid_records(group)
             if self.batch.is_bulk

@@ -49,14 +49,14 @@ def _call_handler(
 
 
 async def _call_async_handler(
-    dispatcher: Dispatcher, call: Call, position: int, coroutine: Any, resume: Resume | None
+    dispatcher: Dispatcher, call: Call, position: int, coroutine: Any, resumed: dict[int, Resume]
 ) -> tuple[Exception | None, Any]:
     try:
-        if resume is None:
+        if position not in resumed:
             result = await call(dispatcher.get_argument(position, coroutine))
         else:
             dispatcher.batch.enter_call(position, coroutine)
-            result = await resume()
+            result = await resumed.pop(position)()
         reject_deferred_result(result)
     except BaseException as error:
         return to_handler_error(error), None
@@ -294,6 +294,9 @@ class _Tasks:
         self._call = call
         self._resumed = resumed
         """The calls that have started before the batch moved to the loop."""
+        self._ended: dict[int, tuple[Exception | None, Any]] = {}
+        """The error and the result of each call that waits for ``_finish``. A task must not keep
+        the error itself, because another task can start the retry before it resumes."""
         self._changed = asyncio.Event()
         self.crash: BaseException | None = None
         """A ``KeyboardInterrupt`` or ``SystemExit`` to raise after the tasks have ended. Raising it
@@ -310,17 +313,18 @@ class _Tasks:
             if position is None:
                 position = await self._wait_and_take()
             while position is not None:
-                resume = self._resumed.pop(position, None)
-                can_call_now = resume is not None or not batch.may_need_parking_store(position)
+                is_resumed = position in self._resumed
+                can_call_now = is_resumed or not batch.may_need_parking_store(position)
                 if can_call_now or await self.run_store_step(dispatcher.start, position):
                     error, result = await _call_async_handler(
-                        dispatcher, self._call, position, coroutine, resume
+                        dispatcher, self._call, position, coroutine, self._resumed
                     )
                     if error is None and not batch.counts_attempts:
                         dispatcher.finish(position, None, result)
                     else:
-                        await self.run_store_step(dispatcher.finish, position, error, result)
-                        del error  # Break the error's reference cycle with this frame.
+                        self._ended[position] = error, result
+                        del error
+                        await self.run_store_step(self._finish, position)
                 self._changed.set()
                 if context.has_changed():
                     await context.reset()
@@ -336,6 +340,9 @@ class _Tasks:
             # record can never be settled.
             batch.close()
             self._changed.set()
+
+    def _finish(self, position: int) -> None:
+        self._dispatcher.finish(position, *self._ended.pop(position))
 
     async def run_store_step(self, step: Callable[..., T], *args: Any) -> T:
         """Run a step that may call the parking store. Use a thread if the store's requests

@@ -63,9 +63,8 @@ def _count_first_parts(batch: Batch) -> int:
 def _has_failures(batch: Batch, snapshot: Snapshot) -> bool:
     """Return whether failing parts may have used the time. Dropped parts do not count, because
     later deliveries skip them."""
-    _, errors, _ = batch.results()
     has_failed_bulk_call = snapshot.bulk is not None and snapshot.bulk.has_failed
-    return has_failed_bulk_call or bool(errors.keys() - snapshot.dropped.keys())
+    return has_failed_bulk_call or bool(batch.get_failed_positions() - snapshot.dropped.keys())
 
 
 def _may_be_hung(

@@ -119,10 +119,11 @@ class RedriveBatch(Batch):
     def collect_results(self) -> dict[int, Exception | None]:
         """Return the error, or None for a success, of every position that has a result."""
         with self._lock:
+            errors = self._results.get_exceptions()
             return {
-                position: self._get_result(position)
+                position: self._get_result(position, errors.get(position))
                 for position in range(len(self.records.keys))
-                if position in self._results.errors or self._schedule.is_settled(position)
+                if position in errors or self._results.is_handled(position)
             }
 
     def _get_late_start_limit(self, now_s: float) -> int:
@@ -130,8 +131,8 @@ class RedriveBatch(Batch):
         # because its parts are parked and deleted separately.
         return 0
 
-    def _get_result(self, position: int) -> Exception | None:
-        error, dropped = self._results.errors.get(position), self._results.dropped
+    def _get_result(self, position: int, error: Exception | None) -> Exception | None:
+        dropped = self._results.dropped
         if position not in dropped or isinstance(error, Drop):
             return error
         drop = Drop(dropped[position])

@@ -6,6 +6,7 @@ import heapq
 import json
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from shardlane.batch.events.records import get_metadata
 from shardlane.batch.events.source import SOURCE_FIELD, copy_with_kinesis
@@ -22,6 +23,20 @@ ClaimResults = dict[int, Exception | None]
 started are absent."""
 _KeyQueue = tuple[tuple[int, int], deque[int]]
 """The stream position of a key's next record, and the indexes of its remaining records."""
+
+
+@contextmanager
+def releasing(results: ClaimResults) -> Iterator[ClaimResults]:
+    """Yield ``results``, and empty them after the block, which must pass them on.
+
+    An error's traceback refers to the variables of all the handler's callers. Results in such a
+    variable would therefore keep the failed calls alive until the cycle collector runs. Emptying
+    them cannot delete a record, because a record without a result stays parked.
+    """
+    try:
+        yield results
+    finally:
+        results.clear()
 
 
 def split_into_events(

@@ -175,8 +175,11 @@ def _run(run: Redrive, send: Send) -> dict[str, Any]:
     Records are deleted from the lot only after ``send`` has returned, because only then are the
     function's writes durable.
     """
+    from shardlane.batch.redrive.claim_events import releasing
+
     while claimed := run.claim():
-        run.commit(send(claimed, run))
+        with releasing(send(claimed, run)) as results:
+            run.commit(results)
     return run.close()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -11,29 +11,27 @@ from shardlane.batch.deadline.timeouts import OnTimeout, report_redrive
 from shardlane.batch.events import order_keys
 from shardlane.batch.events.records import EventRecords
 from shardlane.batch.redrive.batch import RedriveBatch, RedriveFailures
-from shardlane.batch.redrive.claim_events import ClaimResults, split_into_events
+from shardlane.batch.redrive.claim_events import ClaimResults, releasing, split_into_events
 from shardlane.handling.limits.state import LimitState
 from shardlane.telemetry import log_recovered
 
 if TYPE_CHECKING:
-    from aws_lambda_powertools.utilities.batch import BasePartialBatchProcessor
-
     from shardlane.batch.events.source import SourceEvent
     from shardlane.batch.powertools import ProcessResult
     from shardlane.batch.redrive.replay import Replay
     from shardlane.batch.runner import Runner
     from shardlane.handling.redrive import Redrive
+    from shardlane.outcome import BatchOutcome
     from shardlane.record import RawRecord, Record
 
 
 @dataclass(frozen=True)
 class ParkedRecords:
-    """Processes parked records, adds their results to ``processed``, and calls the hooks of
-    ``processor``."""
+    """Processes parked records, and calls ``report`` to add their results to ``processed``."""
 
     runner: Runner
     processed: ProcessResult
-    processor: BasePartialBatchProcessor
+    report: Callable[[ProcessResult, RedriveBatch, BatchOutcome], None]
     batch_size: int
 
     def process_replay(self, entries: list[RawRecord], replay: Replay, source: SourceEvent) -> None:
@@ -46,7 +44,9 @@ class ParkedRecords:
         finally:
             # If ``_process`` raises and the user's function catches the error, the records count as
             # not started.
-            replay.add_results([index for index, _ in selected], attempted, self.runner.policies)
+            with releasing(attempted):
+                indexes = [index for index, _ in selected]
+                replay.add_results(indexes, attempted, self.runner.policies)
 
     def process_claim(self, claimed: list[Record], run: Redrive) -> ClaimResults:
         """Pass parked records directly to the record handler. This is used without
@@ -54,8 +54,8 @@ class ParkedRecords:
         results: ClaimResults = {}
         for indexes in split_into_events(claimed, results, self.batch_size, run.may_start):
             records = [claimed[index] for index in indexes]
-            attempted = self._process(records, run, None, run.store_timeout)
-            results |= {indexes[position]: error for position, error in attempted.items()}
+            with releasing(self._process(records, run, None, run.store_timeout)) as attempted:
+                results |= {indexes[position]: error for position, error in attempted.items()}
         return results
 
     def _process(
@@ -70,8 +70,11 @@ class ParkedRecords:
         log_recovered(self.runner.logger, outcome)
         if source is not None:
             self.processed.outcome = outcome._replace(first_unsettled=None)
-        self.processed.add(batch, outcome, self.processor)
-        return batch.collect_results()
+        try:
+            self.report(self.processed, batch, outcome)
+            return batch.collect_results()
+        finally:
+            batch.forget_errors()
 
     def _run_batch(
         self,

@@ -11,11 +11,17 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from shardlane.batch.events.records import AGGREGATE_BASE64, EventRecords, get_metadata
 from shardlane.batch.events.source import SOURCE_FIELD, copy_with_kinesis, decode_data
-from shardlane.batch.redrive.claim_events import ClaimResults, is_settled, split_into_events
+from shardlane.batch.redrive.claim_events import (
+    ClaimResults,
+    is_settled,
+    releasing,
+    split_into_events,
+)
 from shardlane.parking.redrive.hold import FunctionError
 from shardlane.policy import Action, Policies
 from shardlane.record import METADATA_KEY, Record, copy_with_entry, get_stream_sort_key
@@ -220,7 +226,18 @@ class ClaimSender:
 
     def _send(self, indexes: list[int]) -> None:
         replay = Replay({index: self._claimed[index] for index in indexes}, self._run)
-        error = self._call_function(replay)
+        with releasing(replay.results):
+            send_again = self._store_results(indexes, replay, self._call_function(replay))
+        if send_again is not None:
+            send_again()
+
+    def _store_results(
+        self, indexes: list[int], replay: Replay, error: FunctionError | None
+    ) -> Callable[[], None] | None:
+        """Store the results of a function call, and return any step that sends records again.
+
+        The caller runs that step after it has released the call's errors, which can hold locks.
+        """
         # Do not bisect if every record that has a result failed and will stay parked. No record can
         # be lost in that case, and the handlers' errors are assumed to have caused the function's
         # error.
@@ -228,13 +245,27 @@ class ClaimSender:
             result is None or _may_drop(self._policies, result)
             for result in replay.results.values()
         )
-        if error is not None and not only_failures:
-            self._bisect_failure(indexes, error)
-            return
-        self._results |= replay.results
+        if error is None or only_failures:
+            self._results |= replay.results
+            return partial(self._send_omitted, indexes, replay.passed)
+        cause = error.__cause__
+        is_outage = isinstance(cause, Exception) and self._policies.is_outage(cause)
+        if len(indexes) > 1:
+            if not is_outage and self._may_start():
+                return partial(self._bisect_failure, indexes)
+            # Put the number of records in the failure reason. Otherwise, the first record would
+            # appear to be the cause.
+            error = _create_function_error(
+                f"in a call with {len(indexes)} records: {error.reason}", cause
+            )
+        self._results |= {lane[0]: error for lane in self._group_by_key(indexes)}
+        return None
+
+    def _send_omitted(self, indexes: list[int], passed: set[int]) -> None:
+        """Send the records that the function did not pass to the processor, one at a time."""
         for lane in self._group_by_key(indexes):
             rest = [index for index in lane if not is_settled(self._results, index)]
-            if rest and rest[0] not in replay.passed:
+            if rest and rest[0] not in passed:
                 self._send_one_at_a_time(rest, was_sent_alone=len(indexes) == 1)
 
     def _call_function(self, replay: Replay) -> FunctionError | None:
@@ -258,23 +289,13 @@ class ClaimSender:
             if not is_settled(self._results, index):
                 return
 
-    def _bisect_failure(self, indexes: list[int], error: FunctionError) -> None:
+    def _bisect_failure(self, indexes: list[int]) -> None:
         """Retry the records of a failed function call in halves, to isolate the bad record.
 
         That record then blocks no other key. The records are split by key first, and then within a
         key.
         """
-        lanes, cause = self._group_by_key(indexes), error.__cause__
-        is_outage = isinstance(cause, Exception) and self._policies.is_outage(cause)
-        if len(indexes) == 1 or is_outage or not self._may_start():
-            # Put the number of records in the failure reason. Otherwise, the first record would
-            # appear to be the cause.
-            if len(indexes) > 1:
-                error = _create_function_error(
-                    f"in a call with {len(indexes)} records: {error.reason}", cause
-                )
-            self._results |= {lane[0]: error for lane in lanes}
-            return
+        lanes = self._group_by_key(indexes)
         middle = sum(map(len, lanes[: len(lanes) // 2])) or len(indexes) // 2
         ordered = [index for lane in lanes for index in lane]
         first_half = set(ordered[:middle])

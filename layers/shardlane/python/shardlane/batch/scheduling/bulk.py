@@ -7,6 +7,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from shardlane.handling.bulk_outages import BulkOutageSearch, OutageStep
+from shardlane.support.tracebacks import ErrorText
 
 MAX_BULK_SIZE: Final = 10_000
 
@@ -18,7 +19,7 @@ class Search:
     down.
     """
 
-    def __init__(self, candidates: Sequence[int], error: Exception | None, *, splits: bool) -> None:
+    def __init__(self, candidates: Sequence[int], error: ErrorText | None, *, splits: bool) -> None:
         self.candidates = candidates
         self.error = error
         """The failed call's error, or None if the call failed in an earlier delivery."""
@@ -35,7 +36,7 @@ class SoloCall(NamedTuple):
     """
 
     group: Sequence[int]
-    error: Exception | None
+    error: ErrorText | None
     """The failed bulk call's error, or None if that call failed in an earlier delivery. In the
     latter case, ``group`` contains only the solo call's record."""
     step: OutageStep
@@ -156,7 +157,7 @@ class BulkCalls:
         for part in parts.values():
             self.separate(part)
 
-    def halve(self, group: Sequence[int], error: Exception) -> None:
+    def halve(self, group: Sequence[int], error: ErrorText) -> None:
         candidates = self.find_candidates(group)
         self._begin_search(Search(candidates, error, splits=True))
         cleared = sorted(set(group).difference(candidates))
@@ -178,7 +179,7 @@ class BulkCalls:
             if search is not None and (search.splits or not is_outage[position]):
                 self.end_search(position)
 
-    def wait(self, group: Sequence[int], error: Exception, started_ms: float) -> None:
+    def wait(self, group: Sequence[int], error: ErrorText, started_ms: float) -> None:
         """Record that a bulk call failed with an outage error.
 
         If these records were already being split to find a bad record, keep that progress.
@@ -257,15 +258,10 @@ class BulkCalls:
         candidates = [position for position in search.candidates if not settled[position]]
         return Search(candidates, search.error, splits=search.splits)
 
-    def get_unexplained_errors(self) -> dict[int, Exception]:
+    def get_unexplained_errors(self) -> dict[int, ErrorText]:
         """Return, by position, the errors of failed bulk calls whose cause has not been found."""
         return {
             position: search.error
             for position, search in self._searches.items()
             if search.error is not None
         }
-
-    def forget_errors(self) -> None:
-        self._solo_calls.clear()
-        for search in self._searches.values():
-            search.error = None

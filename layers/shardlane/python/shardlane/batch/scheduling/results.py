@@ -12,6 +12,7 @@ from shardlane.handling.settlement import Settlement
 from shardlane.outcome import Failure
 from shardlane.policy import Action, Drop, Verdict
 from shardlane.record import get_stream_sort_key
+from shardlane.support.tracebacks import ErrorText
 
 MAX_FAILURES_SHOWN = 5
 """The maximum number of failures that a batch logs. The limit is needed because all 10,000 records
@@ -23,7 +24,7 @@ class Attempts:
     cold start."""
 
     def __init__(self, first_error: Exception, count: int = 0, spent_s: float = 0.0) -> None:
-        self.first_error = first_error
+        self.first_error: Exception | ErrorText = first_error
         self.count = count
         self.spent_s = spent_s
         self.waited_s = 0.0
@@ -52,8 +53,9 @@ class Results:
         self.values: list[Any] = [None] * len(records.keys)
         """The handler's return value for each position."""
         self.has_succeeded = False
-        self.errors: dict[int, Exception] = {}
-        """The latest error of each failed record. It is removed if a retry succeeds."""
+        self.errors: dict[int, Exception | ErrorText] = {}
+        """The latest error of each failed record. When a retry starts, the text of the first error
+        takes its place, so that the record counts as failed until a retry succeeds."""
         self.attempts: dict[int, Attempts] = {}
         self.parked_behind: set[int] = set()
         """Positions that were parked without a handler call."""
@@ -86,6 +88,23 @@ class Results:
         attempts.count += count
         attempts.spent_s += ran_s
         return attempts
+
+    def get_first_errors(self, group: list[int]) -> dict[int, Exception | ErrorText]:
+        """Return the first error of each failed record in ``group``, by position."""
+        failed = (position for position in group if position in self.errors)
+        return {position: self.attempts[position].first_error for position in failed}
+
+    def replace_errors(self, texts: Mapping[int, ErrorText]) -> list[object]:
+        """Replace these records' errors with text, and return their latest errors."""
+        replaced: list[object] = [self.errors[position] for position in texts]
+        for position, text in texts.items():
+            self.errors[position] = self.attempts[position].first_error = text
+        return replaced
+
+    def get_exceptions(self) -> dict[int, Exception]:
+        """Return the errors by position, without the records whose retry has no result."""
+        errors = self.errors.items()
+        return {position: error for position, error in errors if not isinstance(error, ErrorText)}
 
     def get_unsettled_attempts(self) -> dict[int, tuple[int, float]]:
         """Return the attempt count and duration of each unsettled record, by position.

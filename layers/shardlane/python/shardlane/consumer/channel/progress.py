@@ -13,6 +13,7 @@ from typing import Any, Literal, final
 
 from shardlane.consumer.config import Bounds
 from shardlane.record import build_unique_order_key
+from shardlane.support.tracebacks import ErrorText
 
 ServiceRecord = Mapping[str, Any]
 """An element of ``Records`` as Kinesis returns it, with its arrival time in epoch seconds."""
@@ -56,9 +57,8 @@ class Delivery:
         """The error that the key function raised, or None. A record with such an error fails
         without a handler call."""
         self.failures = 0
-        self.first_error: Exception | None = None
-        """The error of the first failed attempt. It is cleared when the record is finished, because
-        its traceback forms a reference cycle with the record."""
+        self.first_error: ErrorText | None = None
+        """The error of the first failed attempt, from its verdict until the record is finished."""
         self.parked = False
         """Whether the record was already parked, together with an earlier record of its key."""
         self.postponements = 0

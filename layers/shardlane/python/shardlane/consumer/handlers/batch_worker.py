@@ -28,6 +28,7 @@ from shardlane.handling.bulk_outages import (
 )
 from shardlane.handling.rules import build_partial_result
 from shardlane.policy import PartialFailure
+from shardlane.support.tracebacks import ErrorText
 
 _POSTPONED_RECORD_RETRY_INTERVAL_S = 1.0
 """How often, during an outage, a lane retries a record that has been postponed repeatedly."""
@@ -61,7 +62,7 @@ class _Batch:
     solo_call: _WorkerSoloCall | None = None
     waiting: Sequence[Delivery] = ()
     """The records of a failed call that is repeated unchanged after a backoff."""
-    first_failure: tuple[list[Delivery], Exception] | None = None
+    first_failure: tuple[list[Delivery], ErrorText] | None = None
     failing_since_s: float = inf
     waits: int = 0
     """The number of backoffs since the last successful call."""
@@ -184,14 +185,11 @@ class BatchWorker:
             elif call := await self.failures.screen(call):
                 await self._make_call(batch, call)
         batch.outage_search.end_batch()
-        if batch.first_failure is not None:
-            if all(
-                delivery.state == "settled" and not delivery.failures
-                for delivery in batch.first_failure[0]
-            ):
-                self.failures.log.report_recovery(*batch.first_failure)
-            # Drop the error, because its traceback can form a reference cycle with this frame.
-            batch.first_failure = None
+        if batch.first_failure is not None and all(
+            delivery.state == "settled" and not delivery.failures
+            for delivery in batch.first_failure[0]
+        ):
+            self.failures.log.report_recovery(*batch.first_failure)
 
     async def _make_call(self, batch: _Batch, call: list[Delivery]) -> None:
         failures, began_s = self.failures, self._clock_s()
@@ -239,8 +237,8 @@ class BatchWorker:
             if late := next((delivery for delivery in leased if delivery.shard.closed), None):
                 failures.log.report_late_failure(late, error)
             if batch.first_failure is None:
-                batch.first_failure, batch.sink_works = (call, error), False
-                batch.failing_since_s = began_s
+                batch.first_failure = call, failures.policies.to_text(error)
+                batch.sink_works, batch.failing_since_s = False, began_s
             await self._schedule_retry(batch, call, error)
         # Drop the errors, because their tracebacks can form a reference cycle with this frame.
         error = result = None
@@ -262,8 +260,8 @@ class BatchWorker:
         if error is not None:
             batch.outage_search.record_failure(call)
         else:
-            is_outage, earlier = self.failures.policies.is_outage, first.first_error
-            is_retry = first in self._failed_alone and earlier is not None and is_outage(earlier)
+            earlier = first.first_error
+            is_retry = first in self._failed_alone and earlier is not None and earlier.is_outage
             batch.outage_search.record_success(call, is_repeated=is_retry or call == waiting)
         return None
 

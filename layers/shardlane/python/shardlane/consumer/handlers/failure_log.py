@@ -10,7 +10,7 @@ from shardlane.consumer.channel.progress import Delivery
 from shardlane.consumer.stats import Counters, Held
 from shardlane.handling.transactions import AbortedTransactionLog, is_aborted_transaction
 from shardlane.policy import Action, Outcome, Policies, Verdict
-from shardlane.support.tracebacks import TracebackLimiter
+from shardlane.support.tracebacks import ErrorText, TracebackLimiter
 
 _log = logging.getLogger("shardlane.consumer.failures")
 
@@ -80,7 +80,7 @@ class FailureLog:
         if self._is_warning_due(message) or has_new_traceback:
             _log.warning(message, str(delivery), details)
 
-    def report_recovery(self, deliveries: Sequence[Delivery], error: Exception) -> None:
+    def report_recovery(self, deliveries: Sequence[Delivery], error: ErrorText) -> None:
         """Log and count a successful retry.
 
         The log level is WARNING, because the failed attempt may have lost data in a buffer that
@@ -88,8 +88,7 @@ class FailureLog:
         """
         self._counters.recovered += len(deliveries)
         message = "%s succeeded on a retry (%d records so far). The first attempt failed with %s"
-        reason = self._policies.reason(error)
-        self.warn(message, str(deliveries[0]), self._counters.recovered, reason)
+        self.warn(message, str(deliveries[0]), self._counters.recovered, error.reason)
 
     def report_aborted_transaction(self, error: Exception) -> None:
         """Log a message if the handler's error shows that its database transaction was aborted."""
@@ -107,7 +106,7 @@ class FailureLog:
         self._next_warning_s[message] = self._clock_s() + _WARNING_INTERVAL_S
         return True
 
-    def _format_details(self, reason: str, error: Exception, first: Exception | None) -> str:
+    def _format_details(self, reason: str, error: Exception, first: ErrorText | None) -> str:
         if isinstance(error, Outcome) or not self._tracebacks.should_log(error, self._clock_s()):
             return reason
         return f"{reason}\n{self._policies.traceback(error, first)}"

@@ -249,8 +249,6 @@ class WorkerFailures:
             self.log.report_late_failure(delivery, error)
             self._channel.release(delivery)
             return
-        if delivery.first_error is None:
-            delivery.first_error = error
         handled = self._channel.handled
         if handled > self._reported_handled:
             self._limit_state.record_handled(handled - self._reported_handled)
@@ -265,6 +263,8 @@ class WorkerFailures:
             self._on_table_error(delivery, unavailable)
         else:
             self._apply_verdict(delivery, error, verdict, {} if due_s is None else due_s)
+        if delivery.first_error is None and not delivery.is_finished:
+            delivery.first_error = self.policies.to_text(error)
 
     def _grant_extra_attempt(self, delivery: Delivery, error: Exception) -> Verdict | None:
         """Return a retry verdict if the record gets an attempt beyond the policy's limit, or None.

@@ -322,6 +322,7 @@ class Redriver:
                     return
                 successes = self.counters.redriven
                 wait_s = run.compute_retry_wait_s(error, failures, ran_s=ran_s, successes=successes)
+                del error  # Otherwise, the failed call would stay alive during its retry.
                 if wait_s is None:
                     return
                 await asyncio.wait([self._stopped], timeout=wait_s)
