@@ -1,7 +1,6 @@
 """A failure must not keep an event in memory until the garbage collector runs."""
 
 import asyncio
-import gc
 import logging
 import threading
 import weakref
@@ -15,6 +14,8 @@ from shardlane.parking.stores import MemoryParkingStore
 from tests.support.entries import Context
 from tests.support.parking_function import event_from
 from tests.support.stepped_clock import SteppedClock
+
+pytestmark = pytest.mark.usefixtures("without_collector")
 
 NO_WAIT = Backoff(0, 1, 0)
 POLICIES = {
@@ -57,13 +58,6 @@ def awaiting(handler):
         return handler(argument)
 
     return call
-
-
-@pytest.fixture(autouse=True)
-def without_collector():
-    gc.disable()
-    yield
-    gc.enable()
 
 
 def surviving_events(handler, policy="park", kind=KeyedBatchProcessor, left_ms=30_000, **settings):

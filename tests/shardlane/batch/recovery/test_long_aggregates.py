@@ -161,6 +161,16 @@ def test_slow_failures_are_not_blamed_on_the_length(deploy, settings):
     assert CAUSE not in log.messages[0]
 
 
+def test_a_running_retry_is_not_blamed_on_the_length(deploy):
+    bad_calls_s = iter([0.01, HANG])
+    function, log = deploy_logged(
+        deploy, lambda n: next(bad_calls_s) if n < 0 else 5 * (n < 5), "park"
+    )
+    assert deliver(function, 1, parts(keys=1, bad=[5])) == [TIMEOUT]
+    assert progress(5) in log.messages[0]
+    assert CAUSE not in log.messages[0]
+
+
 def test_a_dropped_part_does_not_hide_the_length(deploy):
     function, log = deploy_logged(deploy, policy=drop)
     assert deliver(function, 1, parts(bad=[7])) == [0]

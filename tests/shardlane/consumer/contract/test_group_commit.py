@@ -7,7 +7,8 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError, ReadTimeoutError
 
-from shardlane import ParkingLot, Record
+from shardlane import FailurePolicy, Park, ParkingLot, Record
+from shardlane.consumer import DynamoDBLeaseStore
 from shardlane.consumer.config import Environment
 from shardlane.consumer.leases import access
 from shardlane.consumer.parking.client import LotClient
@@ -18,6 +19,8 @@ from shardlane.parking.stores import First
 from tests.shardlane.consumer.contract.lease_checks import taken
 from tests.shardlane.consumer.contract.lease_tables import ME, OTHER
 from tests.shardlane.consumer.contract.served_kinesis import until
+from tests.shardlane.consumer.realtime import Stream, running
+from tests.support.row_locks import Database
 
 
 def record(key, number, size=1):
@@ -156,3 +159,23 @@ def test_no_caller_is_acknowledged_without_a_response(rig, stops):
     results = rig.together(first("a"), first("b"), stops=stops)
     assert [type(each) for each in results] == [StoreUnavailable] * 2
     assert len(rig.sent) == (not stops)
+
+
+@pytest.mark.usefixtures("without_collector")
+@pytest.mark.parametrize("code", ["ThrottlingException", "AccessDeniedException"])
+def test_failed_transaction_does_not_keep_the_handlers_call(rig, code):
+    response = {"Error": {"Code": code}}
+    rig.fault = lambda items: len(rig.sent) == 1 and ClientError(response, "TransactWriteItems")
+    database, stream = Database({"a": [Park]}, lock_timeout_s=60), Stream()
+    stream.put(b"x", "a")
+
+    async def main():
+        policy = FailurePolicy.park(ParkingLot(consumer="app", store=rig.store))
+        leases = DynamoDBLeaseStore(str(uuid.uuid4()), direct=False, region_name="eu-west-1")
+        subscription = stream.subscription(on_failure=policy, leases=leases)
+        async with running(subscription, subscription.run(database.write)) as wait_until:
+            await wait_until(lambda: database.committed or database.blocked)
+
+    asyncio.run(main())
+    assert rig.sent
+    assert (database.blocked, database.committed) == ([], ["a"])

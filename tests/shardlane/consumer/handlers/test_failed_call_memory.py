@@ -1,7 +1,6 @@
 """The variables of a failed call are freed with its record, without the garbage collector."""
 
 import asyncio
-import gc
 import weakref
 
 import pytest
@@ -10,6 +9,9 @@ from shardlane import Backoff, FailurePolicy, ParkingLot, PartialFailure
 from shardlane.consumer import LeaseTimings, Position, Tuning
 from shardlane.parking.stores import MemoryParkingStore
 from tests.shardlane.consumer.realtime import Stream, running, wall_ms
+from tests.support.row_locks import Database
+
+pytestmark = pytest.mark.usefixtures("without_collector")
 
 EACH_KIND = pytest.mark.parametrize("kind", ["thread", "async", "batch", "async batch"])
 NO_WAIT = Backoff(0, 1, 0)
@@ -48,13 +50,6 @@ class Calls:
     def surviving(self):
         assert self.variables
         return sum(each() is not None for each in self.variables)
-
-
-@pytest.fixture(autouse=True)
-def without_collector():
-    gc.disable()
-    yield
-    gc.enable()
 
 
 def lot():
@@ -142,3 +137,39 @@ def test_failed_key_function_is_freed(kind):
     keys = Calls()
     keys.run = Calls(failures=0).run
     assert surviving(keys, kind, key=key, on_failure=FailurePolicy.drop(1, NO_WAIT)) == 0
+
+
+def commit_through(database, handler, kind, keys, **settings):
+    """Consume the keys from four shards, and return the blocked and committed keys."""
+    stream = Stream(4)
+    for number, key in enumerate(keys):
+        stream.put(b"x", key, number % 4)
+    subscription = stream.subscription(tuning=TUNING, **settings)
+
+    async def main():
+        run = (
+            subscription.run_batches(handler, wait_ms=0)
+            if "batch" in kind
+            else subscription.run(handler)
+        )
+        async with running(subscription, run) as until:
+            await until(lambda: database.blocked or len(database.committed) == len(keys))
+
+    asyncio.run(main())
+    return database.blocked, sorted(database.committed)
+
+
+@EACH_KIND
+@pytest.mark.parametrize("error", [ValueError, ConnectionError])
+def test_call_is_freed_before_its_retry(kind, error):
+    database = Database({key: [error] * 2 for key in "cf"}, lock_timeout_s=60)
+    policy = FailurePolicy.stop(1, NO_WAIT)
+    handler = database.write_async if "async" in kind else database.write
+    result = commit_through(database, handler, kind, "abcdef", on_failure=policy)
+    assert result == ([], list("abcdef"))
+
+
+@pytest.mark.parametrize("kind", ["async", "async batch"])
+def test_call_that_failed_in_a_child_task_is_freed_before_its_retry(kind):
+    database = Database({"a": [ValueError]})
+    assert commit_through(database, database.write_in_child_task, kind, "a") == ([], ["a"])

@@ -80,18 +80,22 @@ def _call_with_timeout(call: Callable[[], T], seconds: float) -> T:
     future: Future[T] = Future()
     abandoned = threading.Event()
 
-    def run() -> None:
+    def run(future: Future[T]) -> None:
         abandonment.set(abandoned)
         try:
             raise_if_abandoned()
             future.set_result(call())
         except BaseException as error:  # The waiting thread re-raises the error.
             future.set_exception(error)
+        del future
 
     try:
-        threading.Thread(target=run, name="shardlane-parking", daemon=True).start()
+        threading.Thread(target=run, args=(future,), name="shardlane-parking", daemon=True).start()
         return future.result(min(seconds, threading.TIMEOUT_MAX))
     except TimeoutError:
         raise _DeadlinePassed(_NO_RESPONSE_MESSAGE) from None
     finally:
         abandoned.set()
+        # Both threads delete the future, whose error would form a reference cycle with their
+        # frames. The cycle would also keep the failed call of the record that is being parked.
+        del future

@@ -325,6 +325,7 @@ class _Tasks:
                         self._ended[position] = error, result
                         del error
                         await self.run_store_step(self._finish, position)
+                        await asyncio.sleep(0)  # A task keeps a future's error until it yields.
                 self._changed.set()
                 if context.has_changed():
                     await context.reset()

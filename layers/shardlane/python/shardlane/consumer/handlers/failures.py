@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import copy_context
 from functools import partial
 from math import inf
 
@@ -76,6 +77,8 @@ class WorkerFailures:
         self._draw = draw
         self._drain_s = drain_s
         self._loop = asyncio.get_running_loop()
+        self._timer_context = copy_context()
+        """The context of the timers, which would otherwise keep a failed call's variables."""
         self.log = FailureLog(policies, counters, self._loop.time)
         self._extra_attempts = ExtraAttempts(policies, self._loop.time, _MAX_EXTRA_ATTEMPTS)
         self._has_advised = False
@@ -258,6 +261,7 @@ class WorkerFailures:
                 delivery, error
             )
         except StoreUnavailable as unavailable:
+            _detach_from_callers(unavailable)
             if delivery.shard.closed or isinstance(unavailable, LostOwnership):
                 self.log.report_late_failure(delivery, error)
             self._on_table_error(delivery, unavailable)
@@ -307,6 +311,7 @@ class WorkerFailures:
         except StoreUnavailable:
             raise
         except ParkingError as rejection:
+            _detach_from_callers(rejection)
             reason = self.policies.reason(error, delivery.first_error)
             return Verdict(Action.STOP, f"cannot be parked ({rejection}): {reason}")
         finally:
@@ -321,7 +326,7 @@ class WorkerFailures:
         """Return the number of keys among the shard's unsettled records, cached for one second."""
         if shard not in self._key_counts:
             self._key_counts[shard] = len({delivery.order_key for delivery in shard.arrived.copy()})
-            self._loop.call_later(1, self._key_counts.pop, shard)
+            self._loop.call_later(1, self._key_counts.pop, shard, context=self._timer_context)
         return self._key_counts[shard]
 
     def _apply_verdict(
@@ -366,4 +371,13 @@ class WorkerFailures:
         if not self.can_wait_during_drain(due_s - self._loop.time()):
             delivery.postponements += MAX_DRAIN_POSTPONEMENTS + 1
         self._channel.set_aside(delivery)
-        self._loop.call_at(due_s, self._channel.resume, delivery)
+        self._loop.call_at(due_s, self._channel.resume, delivery, context=self._timer_context)
+
+
+def _detach_from_callers(table_error: ParkingError) -> None:
+    """Remove a table error's traceback, whose frames refer to the handler's error.
+
+    The table error forms reference cycles with the futures of its transaction, so it would keep the
+    failed call alive during the retry.
+    """
+    table_error.__traceback__ = None

@@ -205,6 +205,7 @@ class _GatedCoroutine(Coroutine[Any, Any, T]):
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None) -> Any:
         self._error = error if value is None else value
+        del error, value, traceback  # The error's traceback can refer to this frame.
         return self.send()
 
     def close(self) -> None:
