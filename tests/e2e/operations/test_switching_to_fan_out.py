@@ -5,50 +5,25 @@ import time
 
 import pytest
 
-from shardlane_lab.aws.template import StreamSpec
 from tests.e2e.docs.blocks import named
-from tests.e2e.operations.changed_consumer import KEYS, SHARDLANE, Operator
+from tests.e2e.operations.changed_consumer import KEYS
+from tests.e2e.operations.fan_out_app import deploy, example_app, operator
 from tests.e2e.operations.stage import eventually
-from tests.e2e.operations.updated_stack import HANG_S, MAPPING, running
+from tests.e2e.operations.updated_stack import HANG_S, MAPPING
 from tests.stacks.deployment import lost
-from tests.stacks.quick_start_app import pasted, synthesized
 from tests.support.ledger import assert_complete_and_ordered
 from tests.support.packed import packed
 
+__all__ = ["operator"]
 pytestmark = pytest.mark.long("it synthesizes several apps and runs them on the local stack")
 
 MARGIN_S = 15 * 60
-
-
-@pytest.fixture
-def operator(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    with running((StreamSpec(name="orders"),)) as (stack, run):
-        for name, value in stack.variables().items():
-            monkeypatch.setenv(name, value)
-        yield Operator(stack, run, tmp_path, capsys)
 
 
 def polling_app(arguments=""):
     """Return the app of getting-started/lambda.md, with further arguments for its consumer."""
     app = named("billing-app").text.replace("alarms=alarms)", f"alarms=alarms, {arguments})")
     return f"from shardlane_cdk import MappingProps\n{app}"
-
-
-def example_app(start_s, settings=""):
-    """Return the app with the guide's example, a start time and further mapping settings."""
-    example = re.sub(r"\d{10}", f"{start_s}, {settings}", named("cdk-fan-out").text)
-    return pasted(f"from shardlane_cdk import Policy\n{example}")
-
-
-def deploy(operator, app, release):
-    """Deploy the app with a handler that writes to the operator's sink, and return its assembly."""
-    folder = operator.build(SHARDLANE, release)
-    handler = (folder / "code/billing.py").read_text() + "lambda_handler = handler\n"
-    assembly = synthesized(app, folder, handler)
-    operator.traffic()
-    operator.run(operator.stack.deploy(assembly.folder))
-    return assembly
 
 
 @pytest.mark.parametrize("iterator_age_s", [0, 3_600], ids=["caught up", "an hour behind"])
