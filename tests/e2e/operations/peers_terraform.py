@@ -238,6 +238,21 @@ def test_a_replay_keeps_the_raised_retention_and_leaving_keeps_its_mapping(confi
     assert_nothing_is_replaced(operator)
 
 
+def test_a_deleted_mapping_stays_paused_until_it_has_its_start_time(operator):
+    operator.follow("replay-delete-mapping")
+    unpaused = operator.planned()["module.billing.aws_lambda_event_source_mapping.this"]
+    assert (unpaused["actions"], unpaused["after"]["enabled"]) == (["create"], True)
+
+    operator.change(named("terraform-replay-pause").text)
+    operator.apply()
+    assert mapping(operator)["State"] == "Disabled"
+    empty_the_queue_and_the_lot(operator)
+    operator.change(named("terraform-replay-start").text)
+    operator.follow("terraform-replay-apply")
+    created = mapping(operator)
+    assert (created["State"], created["StartingPosition"]) == ("Enabled", "AT_TIMESTAMP")
+
+
 def test_the_age_input_can_replace_a_declared_park_policy_in_place(configured):
     operator = configured
     workaround = operator.change(STOP_BEHIND_PARK)
