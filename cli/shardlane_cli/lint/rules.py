@@ -183,7 +183,8 @@ RULES = {
     "large-records": Rule(
         f"Lambda cannot receive a record of more than about {MAX_RECORD_KIB:,} KiB. Such a "
         "record blocks its shard while it uses all its retries, which can take hours. Lambda then "
-        "discards it, and later records of the same key overtake it.",
+        "discards it, and later records of the same key overtake it. If the retention period ends "
+        "first, it expires, and so can the records behind it.",
         f"Lower the stream's MaxRecordSizeInKiB to {MAX_RECORD_KIB}, or read it with a worker. If "
         "no producer sends such records, acknowledge this rule.",
         f"The stream accepts records of more than {MAX_RECORD_KIB:,} KiB.",
