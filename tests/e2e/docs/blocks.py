@@ -19,9 +19,11 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import signal
 import subprocess
 import textwrap
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -175,14 +177,23 @@ def works(commands: str, name: str, folder: Path = ROOT) -> str:
     define_aws = f'aws() {{ {shlex.quote(str(AWS_CLI))} "$@"; }}'
     kept = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     environment = kept | NO_ACCOUNT | {"NO_COLOR": "1", "npm_config_yes": "true"}
-    done = subprocess.run(
+    with subprocess.Popen(
         ["bash", "-euo", "pipefail", "-c", f"{define_aws}; {commands}"],
         cwd=folder,
         env=environment,
-        capture_output=True,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         text=True,
-        timeout=300,
-        check=False,
-    )
-    assert done.returncode == 0, f"{name}\n{commands}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+        process_group=0,
+    ) as shell:
+        try:
+            stdout, stderr = shell.communicate(timeout=300)
+        except BaseException:
+            # After a timeout or Ctrl+C, also end the servers that the shell started.
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+            shell.wait()
+            raise
+    assert shell.returncode == 0, f"{name}\n{commands}\n{stdout}\n{stderr}"
+    return stdout
