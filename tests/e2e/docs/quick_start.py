@@ -30,16 +30,23 @@ def write_files(folder):
         (folder / path).write_text(named(block).text, encoding="utf-8")
 
 
-def create_project(folder, blocks):
-    """Write the files of a released page, whose blocks may have no names. Return their folder."""
-    (folder / "function").mkdir()
-    (folder / ".venv").symlink_to(ROOT / ".venv")
-    (folder / "cdk.json").write_text(next(each.text for each in blocks if '{"app"' in each.text))
+def released_files(blocks):
+    """Return the text of each file of a released page, whose blocks may have no names."""
+    files = {"cdk.json": next(each.text for each in blocks if '{"app"' in each.text)}
     for block in blocks:
         if block.text.startswith("# "):
-            (folder / block.text.split()[1]).write_text(block.text, encoding="utf-8")
+            files[block.text.split()[1]] = block.text
         elif block.text.startswith("def bill"):
-            (folder / "fix.py").write_text(block.text, encoding="utf-8")
+            files["fix.py"] = block.text
+    return files
+
+
+def create_project(folder, blocks):
+    """Write the files of a released page, and return their folder."""
+    (folder / "function").mkdir()
+    (folder / ".venv").symlink_to(ROOT / ".venv")
+    for path, text in released_files(blocks).items():
+        (folder / path).write_text(text, encoding="utf-8")
     return folder
 
 
