@@ -149,6 +149,7 @@ def test_a_damaged_field_is_refused_when_it_is_used(
         (b"\x1f\x8b", "compressed with gzip"),
     ],
 )
+@pytest.mark.usefixtures("without_collector")
 def test_data_that_is_not_json_is_refused_without_repeating_it(data: bytes, message: str) -> None:
     with pytest.raises(BadRecord, match=message):
         plain(data=data).json()

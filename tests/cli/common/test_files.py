@@ -76,6 +76,7 @@ def test_encoding_and_line_endings_do_not_change_the_result(read, path):
     ],
     ids=lambda value: ascii(value)[:24] if isinstance(value, str) else None,
 )
+@pytest.mark.usefixtures("without_collector")
 def test_an_error_names_the_file_the_line_and_the_cause(read, text, line, problem, path):
     path.write_text(text)
     with pytest.raises(InputError) as raised:

@@ -55,6 +55,7 @@ def test_windows_files_give_the_same_result(tmp_path, encoding):
         ("outages = [{at_s = 0, seconds = 86400}]", 700, "--seconds 700 is not a valid"),
     ],
 )
+@pytest.mark.usefixtures("without_collector")
 def test_an_experiment_is_rejected_before_it_starts(tmp_path, capsys, extra, seconds, message):
     (tmp_path / "x.toml").write_text(EXPERIMENT + extra, "utf-8")
     options = ["--target=simulated", f"--seconds={seconds}", f"--out={tmp_path / 'out'}"]

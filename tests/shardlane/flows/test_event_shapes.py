@@ -166,6 +166,7 @@ def test_a_malformed_record_fails_with_a_reason(name: str) -> None:
 
 
 @pytest.mark.parametrize("depth", [100_000])
+@pytest.mark.usefixtures("without_collector")
 def test_json_that_is_nested_too_deep_fails_alone(depth: int) -> None:
     bomb = b"[" * depth + b"]" * depth
     result, _, reasons = processed(entry(1, "odd", bomb), lambda r: r.json())
