@@ -1,6 +1,8 @@
 """Nothing is acknowledged, released or deleted before the function has finished with it."""
 
 import base64
+import subprocess
+import sys
 import threading
 from contextlib import nullcontext, suppress
 
@@ -12,6 +14,7 @@ from shardlane.batch.host import Host
 from shardlane.errors import ParkingError
 from tests.support.entries import Context, entry, reported, sequence
 from tests.support.parking_function import Deployment, event_from
+from tests.support.releases import ROOT
 
 OK = {"statusCode": 200}
 
@@ -262,3 +265,27 @@ def test_a_cached_copy_of_a_rejected_response_is_rejected_too():
     for message in ("not processed", "without calling the processor"):
         with pytest.raises(ShardlaneError, match=message):
             function(event_from([("a", 0), ("b", 1)]), Context())
+
+
+WITHOUT_DESCRIPTORS = """
+import os, resource
+from shardlane import FailurePolicy
+from tests.support.entries import Context, event_of, reported
+from tests.support.parking_function import Deployment
+
+def write(record):
+    if record.partition_key == "b":
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+        open(os.devnull)
+
+function = Deployment(policy=lambda lot: FailurePolicy.stop()).function(write)
+print(reported(function(event_of("abc"), Context())))
+"""
+
+
+def test_a_failure_is_reported_when_no_file_descriptor_is_left():
+    """This needs a new process, in which no earlier test has imported a deferred module."""
+    pytest.importorskip("resource")
+    command = [sys.executable, "-c", WITHOUT_DESCRIPTORS]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.stdout.splitlines()[-1:] == ["1"], process.stderr
