@@ -1,5 +1,6 @@
 """A failed call releases its connections and locks. The cycle collector is off in virtual time."""
 
+import asyncio
 import weakref
 from contextvars import ContextVar
 
@@ -9,6 +10,7 @@ from shardlane import FailurePolicy, Park
 from shardlane.consumer import Source
 from shardlane.parking.redrive.claims import MAX_GROUP_KEYS
 from shardlane.parking.stores import key_hash
+from shardlane.support.tracebacks import MAX_TRACEBACK_BYTES
 from tests.shardlane.behavior.consumers import FanOut, Kcl, Lambda, Worker
 from tests.support.row_locks import Connection, Database
 
@@ -100,3 +102,44 @@ async def test_a_released_error_is_still_described(consumer, messages, caplog):
     assert ("'secret'" in parked.traceback + caplog.text) == messages
     assert classified >= {KeyError, TypeError, ValueError}
     assert all(issubclass(kind, Exception) for kind in classified)
+
+
+async def test_a_repeated_error_has_one_traceback_without_messages(consumer):
+    database = Database({"a": [ValueError] * 3})
+    consumer.put_each("ab")
+    policy = FailurePolicy.park(consumer.lot)
+    await consumer.run(database.write, on_failure=policy, error_messages=False)
+    (parked,) = consumer.store.parked("app", key_hash("a"))
+    assert (parked.reason, parked.traceback.count("in write")) == ("ValueError", 1)
+
+
+async def test_a_long_first_traceback_leaves_room_for_the_last(consumer):
+    errors = iter([KeyError, TypeError, ValueError])
+
+    def write(record):
+        kind = next(errors)
+        raise ExceptionGroup(kind.__name__, [kind("€" * 300) for _ in range(4)])
+
+    consumer.put("a")
+    await consumer.run(write, on_failure=FailurePolicy.park(consumer.lot))
+    (parked,) = consumer.store.parked("app", key_hash("a"))
+    first, last = parked.traceback.split("Last attempt:")
+    assert (first.count("KeyError: "), last.count("ValueError: ")) == (4, 4)
+    assert len(parked.traceback.encode()) <= MAX_TRACEBACK_BYTES
+
+
+@pytest.mark.parametrize("consumer", [Worker])
+@pytest.mark.parametrize(("error", "retry_size"), [(ConnectionError, 4), (ValueError, 1)])
+async def test_only_recoveries_from_outages_end_immediate_solo_calls(consumer, error, retry_size):
+    failures = {"d": [ConnectionError] * 100, "e": [error], "f": [error], "g": [ConnectionError]}
+    database, calls = Database(failures), []
+
+    def write(records):
+        calls.append("".join(record.partition_key for record in records))
+        database.write(records)
+
+    for delay_s, keys in {0: "abcd", 40: "e", 45: "f", 50: "ghij"}.items():
+        asyncio.get_running_loop().call_later(delay_s, consumer.put_each, keys)
+    await consumer.run(write, 55, on_failure=FailurePolicy.park(consumer.lot), bulk_size=4)
+    assert (sorted(database.committed), consumer.parked) == (list("abcefghij"), {"d": [3]})
+    assert len(calls[calls.index("ghij") + 1]) == retry_size
