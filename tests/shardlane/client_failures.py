@@ -40,17 +40,23 @@ def raising(error, cause=None):
     return call
 
 
-@contextlib.contextmanager
 def stub(*replies, greeting=b""):
     """Serve one reply per request, then close the connection. Yields the port."""
 
-    def serve(connection, address, server):
+    def serve(connection):
         connection.sendall(greeting)
         for reply in replies:
             if connection.recv(65_536):
                 connection.sendall(reply)
 
-    with socketserver.TCPServer((HOST, 0), serve) as server:
+    return serving(serve)
+
+
+@contextlib.contextmanager
+def serving(serve):
+    """Call ``serve`` with each connection, on its own thread. Yields the port."""
+    with socketserver.ThreadingTCPServer((HOST, 0), lambda peer, *_: serve(peer)) as server:
+        server.daemon_threads = True  # A client that has failed may never close its connection.
         threading.Thread(target=server.serve_forever, args=(0.005,)).start()
         try:
             yield server.server_address[1]

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import http.server
 import struct
 import threading
@@ -10,14 +11,21 @@ from unittest.mock import patch
 
 import aiokafka
 import aiosmtplib
+import cassandra.cluster
 import clickhouse_connect
 import clickhouse_driver
 import confluent_kafka
 import grpc
 import kafka
 import loguru
+import nats
+import paramiko
+import pika
+import pymemcache
 import pytest
 import redshift_connector
+import stomp
+from cassandra.policies import FallthroughRetryPolicy, RoundRobinPolicy
 from clickhouse_driver.errors import ErrorCodes, ServerException
 from confluent_kafka.error import ValueSerializationError
 
@@ -30,9 +38,11 @@ from tests.shardlane.client_failures import (
     process,
     raising,
     reserved,
+    serving,
     stub,
     waits,
 )
+from tests.shardlane.protocol_stubs import hang_up, serve_amqp, serve_cassandra, serve_sftp
 from tests.shardlane.sink_errors import REDSHIFT_CLOSED, REDSHIFT_STATES
 from tests.support.entries import event_of
 from tests.support.parking_function import Deployment
@@ -284,6 +294,156 @@ def test_unreachable_brokers_are_an_outage(reserved):
     assert waits(lambda: producer.produce("orders", b"2"), "Queue full")
     producer.flush()
     assert waits(raising(confluent_kafka.KafkaException(*errors)), "_MSG_TIMED_OUT")
+
+
+# --- RabbitMQ, NATS, Cassandra, SSH, STOMP and Memcached ----------------------------------------
+
+
+def connect_to_rabbitmq(port, **options):
+    return pika.BlockingConnection(pika.ConnectionParameters(HOST, port, **options))
+
+
+async def connect_to_nats(port, **options):
+    client, url = nats.NATS(), f"nats://{HOST}:{port}"
+    await client.connect(url, max_reconnect_attempts=1, reconnect_time_wait=0, **options)
+    return client
+
+
+@contextlib.contextmanager
+def cassandra_session(port):
+    options = {"schema_metadata_enabled": False, "token_metadata_enabled": False}
+    options |= {"load_balancing_policy": RoundRobinPolicy()}
+    with (
+        patch("cassandra.cluster.ControlConnection._refresh_node_list_and_token_map"),
+        cassandra.cluster.Cluster([HOST], port, protocol_version=4, **options) as cluster,
+    ):
+        yield cluster.connect()
+
+
+@contextlib.contextmanager
+def ssh_client(port):
+    with paramiko.SSHClient() as client:
+        client.set_missing_host_key_policy(paramiko.AutoAddPolicy())
+        client.connect(HOST, port, "test", "test", look_for_keys=False, allow_agent=False)
+        yield client
+
+
+CONNECT = {
+    "pika": connect_to_rabbitmq,
+    "NATS": lambda port: asyncio.run(connect_to_nats(port)),
+    "NATS without retries": lambda port: asyncio.run(connect_to_nats(port, allow_reconnect=False)),
+    "Cassandra": lambda port: cassandra_session(port).__enter__(),
+    "Paramiko": lambda port: ssh_client(port).__enter__(),
+    "Paramiko's transport": lambda port: paramiko.Transport((HOST, port)).connect(),
+    "stomp.py": lambda port: stomp.Connection([(HOST, port)]).connect(wait=True),
+    "pymemcache": lambda port: pymemcache.Client((HOST, port)).get("order"),
+}
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize("client", CONNECT)
+@pytest.mark.parametrize("is_refused", [True, False], ids=["refused", "closed"])
+def test_a_refused_or_closed_connection_is_an_outage(client, is_refused, reserved):
+    def connect():
+        CONNECT[client](reserved.getsockname()[1] if is_refused else port)
+
+    with serving(hang_up) as port:
+        assert waits(connect)
+        assert process(connect, FailurePolicy.drop(attempts=1), records=3).dropped == 0
+    gc.collect()  # Some clients leave the socket of a failed connection open.
+
+
+def test_a_rabbitmq_that_does_not_respond_is_an_outage(reserved):
+    reserved.listen()
+    assert waits(lambda: connect_to_rabbitmq(reserved.getsockname()[1], stack_timeout=0.1))
+
+
+def test_a_shared_rabbitmq_channel_fails_with_outages_after_a_shutdown():
+    with serving(serve_amqp) as port, connect_to_rabbitmq(port) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        assert waits(lambda: channel.basic_publish("shutdown", "", b""), "CONNECTION_FORCED")
+        assert waits(lambda: channel.basic_publish("", "", b""), "ChannelWrongStateError")
+        assert waits(connection.channel, "ConnectionWrongStateError")
+
+
+@pytest.mark.parametrize("closes", [False, True], ids=["with", "close"])
+@pytest.mark.parametrize(
+    ("exchange", "header_bytes", "outage"),
+    [("", 200_000, False), ("missing", 1, False), ("shutdown", 1, True)],
+)
+def test_a_failed_publish_is_classified_by_rabbitmqs_reply(exchange, header_bytes, outage, closes):
+    manage = contextlib.closing if closes else lambda resource: resource
+    properties = pika.BasicProperties(headers={"note": "x" * header_bytes})
+
+    def publish():
+        with (
+            manage(connect_to_rabbitmq(port)) as connection,
+            manage(connection.channel()) as channel,
+        ):
+            channel.confirm_delivery()
+            channel.basic_publish(exchange, "orders", b"", properties)
+
+    with serving(serve_amqp) as port:
+        assert waits(publish, "WrongStateError" if closes else "ClosedByBroker") == outage
+
+
+def test_text_that_cassandras_driver_cannot_encode_is_a_bad_record():
+    def insert():
+        session.execute("insert into notes (text) values (%s)", ["\ud83d"])
+
+    with serving(serve_cassandra) as port, cassandra_session(port) as session:
+        assert not waits(insert, "NoHostAvailable")
+        assert process(insert, FailurePolicy.drop(attempts=1)).dropped == 1
+
+
+@pytest.mark.parametrize(
+    ("retries", "name"),
+    [(None, "NoHostAvailable"), (FallthroughRetryPolicy(), "ConnectionShutdown")],
+)
+def test_a_cassandra_that_hangs_or_stops_is_an_outage(retries, name):
+    with serving(serve_cassandra) as port, cassandra_session(port) as session:
+        assert waits(lambda: session.execute("hang", timeout=0.1), "OperationTimedOut")
+        statement = cassandra.query.SimpleStatement("shutdown", retries)
+        assert waits(lambda: session.execute(statement), name)
+
+
+def test_a_shared_ssh_client_fails_with_outages_after_a_shutdown():
+    with serving(serve_sftp) as port, ssh_client(port) as client, client.open_sftp() as sftp:
+        assert not waits(lambda: sftp.stat("missing"), "FileNotFoundError")
+        assert waits(lambda: sftp.stat("shutdown"), "Server connection dropped")
+        client.get_transport().join(60)
+        assert waits(lambda: sftp.stat("orders"), "Socket is closed")
+        assert waits(client.open_sftp, "SSH session not active")
+
+
+def test_an_ssh_server_that_closes_the_connection_after_its_banner_is_an_outage():
+    with serving(lambda peer: hang_up(peer, b"SSH-2.0-stub\r\n")) as port:
+        assert waits(lambda: CONNECT["Paramiko"](port), "EOFError")
+
+
+def test_a_disconnected_nats_client_is_an_outage():
+    with (
+        stub(b"PONG\r\n", b"", b"", greeting=b'INFO {"max_payload":9}\r\n') as port,
+        asyncio.Runner() as loop,
+    ):
+        client = loop.run(connect_to_nats(port))
+        assert not waits(lambda: loop.run(client.publish("orders", bytes(10))), "MaxPayloadError")
+        loop.run(client.close())
+        assert waits(lambda: loop.run(client.publish("orders")), "ConnectionClosedError")
+    assert waits(raising(nats.errors.OutboundBufferLimitError()))
+
+
+def test_a_disconnected_stomp_client_is_an_outage(reserved):
+    connection = stomp.Connection([reserved.getsockname()])
+    assert waits(lambda: connection.send("orders", ""), "NotConnectedException")
+
+
+def test_a_memcached_cluster_without_servers_is_an_outage(reserved):
+    client = pymemcache.HashClient([reserved.getsockname()], retry_attempts=0)
+    assert not waits(lambda: client.get("two words"), "MemcacheIllegalInputError")
+    assert waits(lambda: client.get("order"), "ConnectionRefusedError")
+    assert waits(lambda: client.get("order"), "All servers")
 
 
 # --- Loguru -------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Builds the errors that AWS's clients raise, without a request."""
+"""Builds the errors that sinks' clients raise, without a request."""
 
 from functools import cache
 from types import SimpleNamespace
@@ -13,6 +13,8 @@ from tests.shardlane.client_failures import cases
 from tests.support.event_streams import stream_message
 
 INVALID_TOOL_USE = "Model produced invalid sequence as part of ToolUse."
+FRAME_TOO_LARGE = "FRAME_ERROR - type 2, all octets = <<>>: {frame_too_large,140025,131064}"
+UNENCODABLE = UnicodeEncodeError("utf-8", "\ud83d", 0, 1, "surrogates not allowed")
 REDSHIFT_CLOSED = "BrokenPipe: server socket closed."
 REDSHIFT_STATES = cases(["08006", "28000", "53300", "57P03"], ["22001", "23505", "42703", "XX000"])
 
@@ -37,6 +39,24 @@ def bedrock_error(member, message):
 @cache
 def _load_converse_stream():
     return get_session().get_service_model("bedrock-runtime").shape_for("ConverseStreamOutput")
+
+
+def error_of(module, *classes, message="from the stub", **attributes):
+    """Imitate an exception of a client that only ``peers_clients.py`` can import."""
+    kind = Exception
+    for name in classes:
+        kind = type(name, (kind,), {"__module__": module})
+    error = kind(message)
+    vars(error).update(attributes)
+    return error
+
+
+def pika_error(name, message=""):
+    return error_of("pika.exceptions", "AMQPConnectionError", name, message=message)
+
+
+def cassandra_error(errors):
+    return error_of("cassandra.cluster", "NoHostAvailable", errors=errors)
 
 
 def redshift_error(name, argument):

@@ -37,7 +37,16 @@ from shardlane import (
 from tests.shardlane.client_failures import GRPC_DETAILS, HOST, cases, process, raising, stub, waits
 from tests.shardlane.client_failures import no_proxy as no_proxy
 from tests.shardlane.client_failures import reserved as reserved
-from tests.shardlane.sink_errors import REDSHIFT_CLOSED, REDSHIFT_STATES, redshift_error
+from tests.shardlane.sink_errors import (
+    FRAME_TOO_LARGE,
+    REDSHIFT_CLOSED,
+    REDSHIFT_STATES,
+    UNENCODABLE,
+    cassandra_error,
+    error_of,
+    pika_error,
+    redshift_error,
+)
 
 
 def use_requests(port, timeout=30):
@@ -212,16 +221,6 @@ def test_outages_are_classified_by_smtp_reply(accepted_commands, code, outage):
         assert waits(send, "from the stub") == outage
 
 
-def error_of(module, *classes, message="from the stub", **attributes):
-    """Imitate an exception of a client that only ``peers_clients.py`` can import."""
-    kind = Exception
-    for name in classes:
-        kind = type(name, (kind,), {"__module__": module})
-    error = kind(message)
-    vars(error).update(attributes)
-    return error
-
-
 @pytest.mark.parametrize(("code", "outage"), cases([421, 454], [550, 554]))
 def test_outages_are_classified_by_the_reply_in_an_aiosmtplib_error(code, outage):
     refused = error_of("aiosmtplib.errors", "SMTPResponseException", code=code)
@@ -280,6 +279,46 @@ def test_an_early_end_of_input_is_an_outage_only_in_the_clickhouse_driver(module
     assert waits(read_in_module) == outage
     outcome = process(read_in_module, FailurePolicy.drop(attempts=1), records=3)
     assert outcome.dropped == (0 if outage else 3)
+
+
+@pytest.mark.parametrize(
+    ("error", "outage"),
+    cases(
+        [
+            pika_error("ConnectionClosedByBroker", "CONNECTION_FORCED"),
+            pika_error("ConnectionWrongStateError"),
+            error_of("pika.exceptions", "ChannelWrongStateError"),
+            cassandra_error({"host": ConnectionRefusedError()}),
+            cassandra_error({}),
+            cassandra_error(["host"]),
+            error_of("cassandra", "OperationTimedOut"),
+            error_of("nats.errors", "NoServersError"),
+            error_of("nats.errors", "ConnectionClosedError", message="nats: connection closed"),
+            error_of("paramiko", "NoValidConnectionsError"),
+            error_of("paramiko", "SSHException", message="SSH session not active"),
+            error_of("pymemcache", "MemcacheUnexpectedCloseError"),
+            error_of("stomp", "ConnectFailedException"),
+            error_of("stomp", "NotConnectedException"),
+        ],
+        [
+            pika_error("ConnectionClosedByBroker", FRAME_TOO_LARGE),
+            error_of("pika.exceptions", "ChannelClosedByBroker"),
+            cassandra_error({"down": ConnectionRefusedError(), "up": UNENCODABLE}),
+            error_of("cassandra", "InvalidRequest"),
+            error_of("nats.errors", "MaxPayloadError"),
+            error_of("paramiko", "SSHException"),
+            OSError("Unable to connect to the customer"),
+        ],
+    ),
+)
+def test_a_clients_connection_failure_is_distinguished_from_a_bad_record(error, outage):
+    assert waits(raising(error)) == outage
+
+
+@pytest.mark.parametrize(("reply", "outage"), cases(["CONNECTION_FORCED"], [FRAME_TOO_LARGE]))
+def test_closing_a_closed_pika_connection_is_classified_by_its_cause(reply, outage):
+    cause = pika_error("ConnectionClosedByBroker", reply)
+    assert waits(raising(pika_error("ConnectionWrongStateError"), cause)) == outage
 
 
 def test_outages_are_classified_by_sqlite_result_code(tmp_path):

@@ -1,13 +1,17 @@
-"""Lambda, the worker and the KCL adapter lose no healthy record to the errors of AWS's clients."""
+"""Lambda, the worker and the KCL adapter lose no healthy record to a client's errors."""
 
 import pytest
 
 from shardlane import FailurePolicy, Outage
 from tests.shardlane.behavior.consumers import FanOut, Kcl, Lambda, Sink, Worker
 from tests.shardlane.sink_errors import (
+    FRAME_TOO_LARGE,
     INVALID_TOOL_USE,
     REDSHIFT_CLOSED,
+    UNENCODABLE,
     bedrock_error,
+    cassandra_error,
+    pika_error,
     plain_error,
     redshift_error,
 )
@@ -32,8 +36,12 @@ OUTAGES = {
     "retryable conflict": lambda text: plain_error("RetryableConflictException", 409, text),
     "Redshift closed": lambda _: redshift_error("InterfaceError", REDSHIFT_CLOSED),
     "Redshift starting": lambda text: redshift_error("ProgrammingError", {"C": "57P03", "M": text}),
+    "RabbitMQ lost": lambda text: pika_error("StreamLostError", text),
+    "Cassandra down": lambda _: cassandra_error({}),
 }
 BAD_RECORDS = {
+    "RabbitMQ headers": lambda _: pika_error("ConnectionClosedByBroker", FRAME_TOO_LARGE),
+    "Cassandra text": lambda _: cassandra_error({"host": UNENCODABLE}),
     "tool use": lambda _: bedrock_error("modelStreamErrorException", INVALID_TOOL_USE),
     "Redshift 1023": lambda _: redshift_error("ProgrammingError", {"C": "XX000", "M": "1023"}),
 }
