@@ -7,10 +7,15 @@ import json
 import re
 import time
 from contextlib import closing
+from dataclasses import replace
 
 import boto3
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 
+from shardlane import KeyedBatchProcessor
+from shardlane_lab.aws.mapping import PollTiming
+from shardlane_lab.aws.mapping_config import Undocumented
 from tests.e2e.docs.blocks import named
 from tests.e2e.operations.changed_consumer import KEYS
 from tests.e2e.operations.fan_out_app import deploy, example_app, operator
@@ -88,6 +93,11 @@ def choose_start_time(operator, stopped_s):
         Statistics=["Maximum"],
     )["Datapoints"]
     ages_ms = {point["Timestamp"].timestamp(): point["Maximum"] for point in points}
+    return subtract_lag(stopped_s, ages_ms)
+
+
+def subtract_lag(stopped_s, ages_ms):
+    """Return the time that step 2 computes from the ``IteratorAge`` at each time."""
     end_s = min(stopped_s, max(ages_ms))
     max_age_ms = max(age for at_s, age in ages_ms.items() if end_s - HOUR_S <= at_s <= end_s)
     (minutes,) = re.findall(r"Subtract (\d+) minutes", named("dead-steps").text)
@@ -138,3 +148,109 @@ def test_the_new_mapping_handles_the_backlog_in_order(operator, deleted, source,
     replayed = {record: key for record, key in operator.sent.items() if key != "discarded"}
     assert_complete_and_ordered(replayed, operator.written("new"))
     assert (operator.parked(), operator.queued()) == (set(), 0)
+
+
+class Billing:
+    """A function that commits each record's payload, unless it is broken."""
+
+    def __init__(self):
+        self.processor = KeyedBatchProcessor()
+        self.committed = []
+        self.is_broken = False
+
+    def commit(self, record):
+        self.committed.append(record.json())
+
+    def handler(self, event, context):
+        if self.is_broken:
+            raise RuntimeError("the release is broken")
+        return process_partial_response(event, self.commit, self.processor, context)
+
+
+def send_for_an_hour(trial):
+    """Send a record to each of two shards every five minutes. Return each record's arrival time."""
+    arrivals_s = {}
+    for _ in range(12):
+        for hash_key in ("0", str(2**128 - 1)):
+            record = len(arrivals_s)
+            trial.put(record, f"key-{record % 2}", hash_key=hash_key)
+            arrivals_s[record] = trial.epoch_ms / 1000 + trial.now_s
+        trial.run(300)
+    return arrivals_s
+
+
+def block_with_a_failing_backlog(trial, billing):
+    """Leave batches whose last record is almost an hour younger than their first."""
+    arrivals_s = send_for_an_hour(trial)
+    billing.is_broken = True
+    trial.start()
+    trial.run(600)
+    billing.is_broken = False
+    return arrivals_s
+
+
+def block_with_an_oversized_record(trial, billing):
+    """Leave one shard that invokes nothing, so that only the other reports an ``IteratorAge``."""
+    trial.kinesis("UpdateMaxRecordSize", StreamARN=trial.stream_arn, MaxRecordSizeInKiB=10_240)
+    trial.put(bytes(5 * 2**20), hash_key="0")
+    trial.start()
+    trial.run(10)
+    return send_for_an_hour(trial)
+
+
+def documented_ages_ms(trial):
+    """Return ``IteratorAge`` by time as AWS documents it: the age of each batch's last record.
+
+    The lab's own metric is the age of the oldest record.
+    """
+    ages_ms = {}
+    for invocation in trial.invocations:
+        at_s = trial.epoch_ms / 1000 + invocation.at_s
+        age_s = at_s - invocation.records[-1]["kinesis"]["approximateArrivalTimestamp"]
+        ages_ms[at_s] = max(age_s * 1000, ages_ms.get(at_s, 0))
+    return ages_ms
+
+
+@pytest.mark.parametrize("rule", ["iterator age", "oldest record", "retention period"])
+@pytest.mark.parametrize("block", [block_with_a_failing_backlog, block_with_an_oversized_record])
+def test_a_blocked_shard_needs_an_earlier_start_than_its_iterator_age(kinesis_mapping, block, rule):
+    billing = Billing()
+    trial = kinesis_mapping(
+        billing.handler,
+        shards=2,
+        start_now=False,
+        timing=PollTiming(interval_s=30),
+        # Each retry of an oversized record is slow, so retries are rare.
+        undocumented=Undocumented(retry_first_s=600, retry_longest_s=600),
+        bisect_batch_on_function_error=False,
+        maximum_retry_attempts=10_000,
+        maximum_record_age_s=604_800,
+    )
+    arrivals_s = block(trial, billing)
+    trial.stop()
+    stopped_s = trial.epoch_ms / 1000 + trial.now_s
+    assert "`failed` alarm's graph" in named("dead-steps").text
+    assert any(trial.metric("FailedInvokeEventCount"))
+
+    oldest = min(arrivals_s.keys() - billing.committed)
+    start_s = {
+        "iterator age": subtract_lag(stopped_s, documented_ages_ms(trial)),
+        "oldest record": arrivals_s[oldest] - 1,
+        "retention period": stopped_s - trial.settings.retention_hours * HOUR_S,
+    }[rule]
+    # A new mapping has no checkpoints. Without retries, it discards an oversized record at once.
+    trial._checkpoints.shards.clear()
+    trial.config = replace(
+        trial.config,
+        starting_position="AT_TIMESTAMP",
+        starting_timestamp_s=start_s,
+        maximum_retry_attempts=0,
+    )
+    trial.start()
+    trial.settle()
+
+    if rule == "iterator age":
+        assert oldest not in billing.committed
+    else:
+        keys = {record: record % 2 for record in arrivals_s}
+        assert_complete_and_ordered(keys, billing.committed)
