@@ -4,7 +4,9 @@ import re
 import time
 
 import pytest
+from aws_lambda_powertools.utilities.batch import process_partial_response
 
+from shardlane import KeyedBatchProcessor
 from tests.e2e.docs.blocks import named
 from tests.e2e.operations.changed_consumer import KEYS
 from tests.e2e.operations.fan_out_app import deploy, example_app, operator
@@ -115,3 +117,29 @@ def test_a_filter_that_is_kept_on_the_way_back_discards_aggregates(
     trial.put(packed([("alice", b'{"type": "order"}'), ("alice", b'{"type": "click"}')]), "alice")
     trial.settle()
     assert (len(trial.given()), trial.on_failure) == (delivered, [])
+
+
+@pytest.mark.parametrize("follows_guide", [True, False], ids=["as advised", "factor of 4"])
+def test_aggregates_keep_their_order_on_the_way_back_only_with_the_advised_factor(
+    kinesis_mapping, follows_guide
+):
+    (advised,) = re.findall(r"parallelization factor to (\d+)", named("cdk-fan-out-return").text)
+    processor, committed = KeyedBatchProcessor(), []
+
+    def commit(record):
+        committed.append(record.json())
+
+    trial = kinesis_mapping(
+        lambda event, context: process_partial_response(event, commit, processor, context),
+        parallelization_factor=int(advised) if follows_guide else 4,
+        start_now=False,
+    )
+    sent = list(range(40))
+    for first in sent[::2]:
+        parts = [("alice", b"%d" % record) for record in (first, first + 1)]
+        trial.put(packed(parts), f"outer-{first}")
+    trial.start()
+    trial.settle()
+
+    assert sorted(committed) == sent
+    assert (committed == sent) is follows_guide
