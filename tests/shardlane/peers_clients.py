@@ -388,6 +388,26 @@ def test_a_failed_publish_is_classified_by_rabbitmqs_reply(exchange, header_byte
         assert waits(publish, "WrongStateError" if closes else "ClosedByBroker") == outage
 
 
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_a_handler_that_reopens_its_channel_drops_only_the_oversized_message(attempts):
+    channel, confirmed = None, []
+
+    def publish(record):
+        nonlocal channel
+        if channel is None or channel.is_closed:
+            channel = connect_to_rabbitmq(port).channel()
+            channel.confirm_delivery()
+        note, body = ("x" * 200_000, b"") if record.json()["n"] == 1 else ("", record.data)
+        channel.basic_publish("", "orders", body, pika.BasicProperties(headers={"note": note}))
+        confirmed.append(record.json()["n"])
+
+    app = Deployment(policy=lambda _: FailurePolicy.drop(attempts))
+    with serving(serve_amqp) as port:
+        response = app.function(publish)(event_of("aaaa"))
+        channel.connection.close()
+    assert (confirmed, response["batchItemFailures"]) == ([0, 2, 3], [])
+
+
 def test_text_that_cassandras_driver_cannot_encode_is_a_bad_record():
     def insert():
         session.execute("insert into notes (text) values (%s)", ["\ud83d"])

@@ -7,7 +7,7 @@ from io import BytesIO
 import paramiko
 from cassandra.protocol import write_stringmultimap
 from pika.frame import Method, decode_frame
-from pika.spec import FRAME_MAX_SIZE, FRAME_METHOD, Basic, Channel, Confirm, Connection
+from pika.spec import FRAME_BODY, FRAME_MAX_SIZE, FRAME_METHOD, Basic, Channel, Confirm, Connection
 
 from tests.shardlane.sink_errors import FRAME_TOO_LARGE
 
@@ -25,12 +25,13 @@ AMQP_REPLIES = {
     Connection.Open: Connection.OpenOk(),
     Connection.Close: Connection.CloseOk(),
     Channel.Open: Channel.OpenOk(),
+    Channel.Close: Channel.CloseOk(),
     Confirm.Select: Confirm.SelectOk(),
 }
 
 
 def serve_amqp(peer):
-    """Fail for an oversized frame, and for the exchanges ``missing`` and ``shutdown``."""
+    """Confirm each body. Reject oversized frames and the exchanges ``missing`` and ``shutdown``."""
 
     def send(channel, method):
         peer.sendall(Method(channel, method).marshal())
@@ -50,6 +51,8 @@ def serve_amqp(peer):
                 send(0, Connection.Close(320, "CONNECTION_FORCED", 0, 0))
             elif exchange == "missing":
                 send(channel, Channel.Close(404, "NOT_FOUND", 0, 0))
+            elif kind == FRAME_BODY:
+                send(channel, Basic.Ack(multiple=True))
             elif type(method) in AMQP_REPLIES:
                 send(channel, AMQP_REPLIES[type(method)])
 
