@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import gc
 import http.server
+import socket
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -428,6 +429,11 @@ def test_a_cassandra_that_hangs_or_stops_is_an_outage(retries, name):
         assert waits(lambda: session.execute(statement), name)
 
 
+def test_a_cassandra_whose_name_cannot_be_resolved_is_an_outage():
+    with patch("socket.getaddrinfo", side_effect=socket.gaierror):
+        assert waits(lambda: cassandra.cluster.Cluster([HOST]), "UnresolvableContactPoints")
+
+
 def test_a_shared_ssh_client_fails_with_outages_after_a_shutdown():
     with serving(serve_sftp) as port, ssh_client(port) as client, client.open_sftp() as sftp:
         assert not waits(lambda: sftp.stat("missing"), "FileNotFoundError")
@@ -457,6 +463,14 @@ def test_a_disconnected_nats_client_is_an_outage():
 def test_a_disconnected_stomp_client_is_an_outage(reserved):
     connection = stomp.Connection([reserved.getsockname()])
     assert waits(lambda: connection.send("orders", ""), "NotConnectedException")
+
+
+def test_a_socket_that_stomps_receiver_has_just_closed_is_an_outage(reserved):
+    connection = stomp.Connection([reserved.getsockname()])
+    connection.transport.socket = reserved
+    reserved.close()
+    assert waits(lambda: connection.send("orders", ""), "OSError")
+    assert not waits(lambda: reserved.send(b"order"), "OSError")
 
 
 def test_a_memcached_cluster_without_servers_is_an_outage(reserved):
