@@ -1,6 +1,7 @@
 """Formatting earlier errors uses the invocation's time, but not that of the records."""
 
 import asyncio
+import threading
 from collections import Counter
 from contextlib import nullcontext
 
@@ -85,3 +86,35 @@ def test_no_retry_starts_without_time_for_formatting(clock, policy, call_s):
     sink = ThrottlingSink(clock, call_s, rejections=1)
     deliver(app, sink.write, 60)
     assert (sink.committed, app.parked()) == (set(range(60)), {})
+
+
+def test_the_budget_allows_for_the_formatting_of_all_calls_on_the_event_loop(clock):
+    app = Deployment(clock=clock, bulk_size=BULK_SIZE, workers=3)
+    sink = ThrottlingSink(clock, 0.01, rejections=1)
+    # Three retries format for 1.8 seconds each, which leaves no time for another such round.
+    response = app.function(sink.write_async)(event_of(map(str, range(60))), Countdown(clock, 10))
+    assert (sink.committed, reported(response)) == (set(range(30)), 30)
+
+
+def test_formatting_does_not_shorten_a_call_on_another_thread(clock, monkeypatch):
+    has_started, has_formatted = threading.Event(), threading.Event()
+    app, attempts, committed = Deployment(clock=clock, workers=2), Counter(), []
+    delays_s = iter([300])  # A record whose call has taken this long gets no retry.
+    monkeypatch.setattr(
+        "shardlane.policy.format_traceback", lambda *_, **__: clock.sleep_s(next(delays_s, 0)) or ""
+    )
+
+    def write(record):
+        attempts[key := record.partition_key] += 1
+        if key == "slow":
+            has_started.set()
+            assert has_formatted.wait(60)
+            raise ValueError
+        assert has_started.wait(60)
+        if attempts[key] == 1:
+            raise ConnectionError
+        committed.append(key)
+        has_formatted.set()
+
+    app.function(write)(event_of(["slow", "throttled"]), Countdown(clock, 900))
+    assert (committed, app.parked(), attempts["slow"]) == (["throttled"], {"slow": 1}, 1)

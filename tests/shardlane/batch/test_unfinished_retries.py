@@ -7,6 +7,7 @@ import pytest
 from shardlane import FailurePolicy, Park, PartialFailure
 from shardlane.batch.calls.dispatch import Dispatcher
 from shardlane.batch.deadline.strategies import Interrupt
+from shardlane.batch.state import Batch
 from shardlane.errors import HandlerTimeout, ShardlaneError
 from shardlane.policy import Policies
 from tests.support.entries import CONSUMER_ARN, STREAM_ARN, Context, Countdown, event_of, sequence
@@ -145,3 +146,41 @@ def test_a_record_that_is_parked_while_its_retry_starts_keeps_its_timeout(monkey
     app.function(write)(event_of("a"), Countdown(app.clock))
     assert app.parked() == {"a": 1}
     assert [kind for kind, _, _ in app.processor.exceptions] == [HandlerTimeout]
+
+
+def test_an_abandoned_retry_that_fails_while_the_results_are_read_keeps_its_error(monkeypatch):
+    has_failed, is_read, is_counted = (threading.Event() for _ in range(3))
+    count_attempt, get_unfinished = Batch.count_attempt, Batch.get_unfinished_retries
+    app, errors = Deployment(policy=POLICIES["stop"], workers=2), iter([KeyError, ValueError])
+
+    def count_retry_late(batch, position, error, ran_s):
+        if isinstance(error, KeyError):
+            return count_attempt(batch, position, error, ran_s)
+        app.clock.now_s += 30
+        has_failed.set()
+        assert is_read.wait(60)
+        attempts = count_attempt(batch, position, error, ran_s)
+        is_counted.set()
+        return attempts
+
+    def reach_deadline(strategy):
+        assert has_failed.wait(60)
+        return 0
+
+    def read_and_resume_retry(batch):
+        unfinished = get_unfinished(batch)
+        assert set(unfinished) == {1}
+        is_read.set()
+        assert is_counted.wait(60)
+        return unfinished
+
+    def write(record):
+        if record.json()["n"] == 1:
+            raise next(errors)
+
+    monkeypatch.setattr(Batch, "count_attempt", count_retry_late)
+    monkeypatch.setattr(Interrupt, "wait_s", reach_deadline)
+    monkeypatch.setattr(Batch, "get_unfinished_retries", read_and_resume_retry)
+    response = app.function(write)(event_of("aa"), Countdown(app.clock))
+    assert response["batchItemFailures"] == [{"itemIdentifier": sequence(1)}]
+    assert [kind for kind, _, _ in app.processor.exceptions] == [ValueError]
