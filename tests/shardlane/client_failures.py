@@ -23,11 +23,14 @@ def process(call, on_failure, records=1):
     return processor.outcome
 
 
+def stop_in_outages(lot, **options):
+    return {Outage: FailurePolicy.stop(), Exception: FailurePolicy.park(lot, **options)}
+
+
 def waits(call, mentions="", **options):
     """Return True if the shard waits for the failed call, or False if the record is parked."""
     lot = ParkingLot(consumer="test", store=MemoryParkingStore())
-    park = FailurePolicy.park(lot, attempts=1, **options)
-    outcome = process(call, {Outage: FailurePolicy.stop(), Exception: park})
+    outcome = process(call, stop_in_outages(lot, attempts=1, **options))
     assert outcome.unsettled + outcome.parked == 1
     assert mentions in outcome.first_failures[0].reason
     return outcome.unsettled == 1

@@ -40,12 +40,13 @@ from tests.shardlane.client_failures import (
     raising,
     reserved,
     serving,
+    stop_in_outages,
     stub,
     waits,
 )
 from tests.shardlane.protocol_stubs import hang_up, serve_amqp, serve_cassandra, serve_sftp
-from tests.shardlane.sink_errors import REDSHIFT_CLOSED, REDSHIFT_STATES
-from tests.support.entries import event_of
+from tests.shardlane.sink_errors import CLASS_CAST, REDSHIFT_CLOSED, REDSHIFT_STATES
+from tests.support.entries import event_of, reported
 from tests.support.parking_function import Deployment
 
 __all__ = ["no_proxy", "reserved"]
@@ -407,6 +408,47 @@ def test_a_handler_that_reopens_its_channel_drops_only_the_oversized_message(att
         response = app.function(publish)(event_of("aaaa"))
         channel.connection.close()
     assert (confirmed, response["batchItemFailures"]) == ([0, 2, 3], [])
+
+
+@pytest.mark.parametrize(
+    ("exchange", "header_bytes"), [("missing", 1), ("", 200_000)], ids=["channel", "connection"]
+)
+def test_a_message_that_closes_its_invocations_channel_is_parked(exchange, header_bytes):
+    def publish(record):
+        if (number := record.json()["n"]) == 1:
+            properties = pika.BasicProperties(headers={"note": "x" * header_bytes})
+            channel.basic_publish(exchange, "orders", b"", properties)
+        channel.basic_publish("", "orders", record.data)
+        confirmed.append(number)
+
+    app, confirmed = Deployment(policy=stop_in_outages), []
+    entries, first = event_of("abcbcd")["Records"], 0
+    with serving(serve_amqp) as port:
+        for expected in (2, None):
+            with connect_to_rabbitmq(port) as connection:
+                channel = connection.channel()
+                channel.confirm_delivery()
+                first = reported(app.function(publish)({"Records": entries[first:]}))
+            assert first == expected
+    assert (confirmed, app.parked()) == ([0, 2, 4, 5], {"b": 2})
+
+
+@pytest.mark.parametrize(("reply", "outage"), cases(["Internal Server Error"], [CLASS_CAST]))
+def test_a_cassandra_server_error_is_an_outage_unless_a_cast_failed(reply, outage):
+    def insert(record):
+        number = record.json()["n"]
+        tags = {"size": {"width": "1"} if number == 1 else "small"}
+        session.execute("insert into orders (tags) values (%s)", [tags])
+        committed.append(number)
+
+    app, committed = Deployment(policy=lambda _: FailurePolicy.drop()), []
+    with (
+        serving(lambda peer: serve_cassandra(peer, reply)) as port,
+        cassandra_session(port) as session,
+    ):
+        first = reported(app.function(insert)(event_of("aaaa")))
+    assert reply in str(app.processor.exceptions[0][1])
+    assert (committed, first) == (([0], 1) if outage else ([0, 2, 3], None))
 
 
 def test_text_that_cassandras_driver_cannot_encode_is_a_bad_record():

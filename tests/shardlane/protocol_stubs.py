@@ -57,11 +57,14 @@ def serve_amqp(peer):
                 send(channel, AMQP_REPLIES[type(method)])
 
 
-READY, OPTIONS, SUPPORTED, QUERY, RESULT = 2, 5, 6, 7, 8
+ERROR, READY, OPTIONS, SUPPORTED, QUERY, RESULT = 0, 2, 5, 6, 7, 8
 
 
-def serve_cassandra(peer):
-    """Return an empty result for every statement except ``hang`` and ``shutdown``."""
+def serve_cassandra(peer, server_error=""):
+    """Return an empty result for every statement except ``hang`` and ``shutdown``.
+
+    A statement with a nested map fails with ``server_error``.
+    """
     supported, header = BytesIO(), struct.Struct(">2sHBI")
     write_stringmultimap(supported, {"CQL_VERSION": ["3.4.5"], "COMPRESSION": []})
     replies = {OPTIONS: (SUPPORTED, supported.getvalue()), QUERY: (RESULT, struct.pack(">I", 1))}
@@ -73,6 +76,9 @@ def serve_cassandra(peer):
                 return
             if b"hang" not in request:
                 opcode, reply = replies.get(opcode, (READY, b""))
+                if b": {" in request:
+                    opcode = ERROR
+                    reply = struct.pack(">IH", 0, len(server_error)) + server_error.encode()
                 peer.sendall(header.pack(b"\x84\0", stream, opcode, len(reply)) + reply)
 
 

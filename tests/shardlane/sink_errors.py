@@ -14,6 +14,7 @@ from tests.support.event_streams import stream_message
 
 INVALID_TOOL_USE = "Model produced invalid sequence as part of ToolUse."
 FRAME_TOO_LARGE = "FRAME_ERROR - type 2, all octets = <<>>: {frame_too_large,140025,131064}"
+CLASS_CAST = "java.lang.ClassCastException: UTF8Type cannot be cast to MapType"
 UNENCODABLE = UnicodeEncodeError("utf-8", "\ud83d", 0, 1, "surrogates not allowed")
 REDSHIFT_CLOSED = "BrokenPipe: server socket closed."
 REDSHIFT_STATES = cases(["08006", "28000", "53300", "57P03"], ["22001", "23505", "42703", "XX000"])
@@ -53,6 +54,18 @@ def error_of(module, *classes, message="from the stub", **attributes):
 
 def pika_error(name, message=""):
     return error_of("pika.exceptions", "AMQPConnectionError", name, message=message)
+
+
+def rejected_message(message="NOT_FOUND"):
+    return error_of("pika.exceptions", "ChannelClosedByBroker", message=message)
+
+
+def closed_channel():
+    return error_of("pika.exceptions", "ChannelWrongStateError")
+
+
+def cassandra_server_error(message):
+    return cassandra_error({"host": error_of("cassandra.protocol", "ServerError", message=message)})
 
 
 def cassandra_error(errors):

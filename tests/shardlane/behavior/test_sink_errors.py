@@ -2,15 +2,18 @@
 
 import pytest
 
-from shardlane import FailurePolicy, Outage
+from shardlane import FailurePolicy
 from tests.shardlane.behavior.consumers import FanOut, Kcl, Lambda, Sink, Worker
+from tests.shardlane.client_failures import stop_in_outages
 from tests.shardlane.sink_errors import (
+    CLASS_CAST,
     FRAME_TOO_LARGE,
     INVALID_TOOL_USE,
     REDSHIFT_CLOSED,
     UNENCODABLE,
     bedrock_error,
     cassandra_error,
+    cassandra_server_error,
     pika_error,
     plain_error,
     redshift_error,
@@ -25,10 +28,7 @@ POLICIES = {
     "stop": lambda lot: FailurePolicy.stop(),
     "park": FailurePolicy.park,
     "drop": lambda lot: FailurePolicy.drop(),
-    "stop in outages": lambda lot: {
-        Outage: FailurePolicy.stop(),
-        Exception: FailurePolicy.park(lot),
-    },
+    "stop in outages": stop_in_outages,
 }
 OUTAGES = {
     "model stream": lambda text: bedrock_error("modelStreamErrorException", text),
@@ -42,6 +42,7 @@ OUTAGES = {
 BAD_RECORDS = {
     "RabbitMQ headers": lambda _: pika_error("ConnectionClosedByBroker", FRAME_TOO_LARGE),
     "Cassandra text": lambda _: cassandra_error({"host": UNENCODABLE}),
+    "Cassandra collection": lambda _: cassandra_server_error(CLASS_CAST),
     "tool use": lambda _: bedrock_error("modelStreamErrorException", INVALID_TOOL_USE),
     "Redshift 1023": lambda _: redshift_error("ProgrammingError", {"C": "XX000", "M": "1023"}),
 }
