@@ -167,7 +167,7 @@ def check_example(tofu: Tofu) -> None:
     tofu.initialize(EXAMPLE)
     stream, alarm = f"-var=stream_arn={arn}", "aws_cloudwatch_metric_alarm"
     _lint(json.dumps(tofu.plan(EXAMPLE, stream, "-var=enhanced_fan_out=true")))
-    names = ("this", "table_throttling", "on_failure_queue")
+    names = ("this", "mostly_parked", "table_throttling", "on_failure_queue")
     exclusions = (f"-exclude=module.billing.{alarm}.{name}" for name in names)
     log = tofu.run(EXAMPLE, "apply", "-auto-approve", stream, *exclusions)
     print(log.splitlines()[-1], flush=True)

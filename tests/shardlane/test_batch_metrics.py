@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -70,6 +71,7 @@ def test_a_line_declares_its_namespace_dimensions_and_units() -> None:
     assert line["consumer"] == "billing"
     units = {each["Name"]: each["Unit"] for each in directive["Metrics"]}
     assert units == {
+        "ReceivedRecords": "Count",
         "FailedRecords": "Count",
         "RetriedRecords": "Count",
         "ParkedRecords": "Count",
@@ -98,6 +100,23 @@ def test_healthy_batches_publish_periodically_and_failures_immediately() -> None
     consumer.clock.now_s += MIN_PUBLISH_INTERVAL_S
     consumer("c")
     assert len(consumer.lines) == 3
+
+
+def test_received_records_of_healthy_batches_are_added_to_the_next_line():
+    consumer = Consumer(parking(MemoryParkingStore()))
+    for keys in ("a", "bc", "def", ["poison"], "gh"):
+        consumer(*keys)
+    consumer.clock.now_s += MIN_PUBLISH_INTERVAL_S
+    consumer("i")
+    assert [line["ReceivedRecords"] for line in consumer.lines] == [1, 6, 3]
+
+
+def test_threads_that_share_a_processor_count_each_record_once():
+    consumer = Consumer(parking(MemoryParkingStore()))
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(consumer, map(str, range(100))))
+    consumer("poison")
+    assert [line["ReceivedRecords"] for line in consumer.lines] == [1, 100]
 
 
 def test_a_new_count_is_published_by_every_batch(monkeypatch):

@@ -428,6 +428,7 @@ def test_alarms_can_be_created_separately_with_a_prefix_and_without_parking(tmp_
     names = {each.properties["AlarmName"] for each in app.of_type("AWS::CloudWatch::Alarm")}
     assert "billing-failed" in names
     assert not names & {"billing-parked", "billing-parked-age", "billing-resting"}
+    assert "billing-mostly-parked" not in names
 
 
 def test_wrong_arguments_are_named():
