@@ -6,7 +6,14 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from shardlane_lab.dashboard import Alarm, Dashboard, Recorded, parse_alarm, parse_widgets
+from shardlane_lab.dashboard import (
+    Alarm,
+    Dashboard,
+    Recorded,
+    parse_alarm,
+    parse_widgets,
+    write_dashboard,
+)
 from shardlane_lab.metric import Datum, dimensions, per_minute
 
 START_MS = 1_780_000_000_000.0
@@ -48,3 +55,8 @@ def alarm(threshold: float = 100, **rule: Any) -> Alarm:
         "DatapointsToAlarm": 2,
     }
     return parse_alarm("late", properties | rule)
+
+
+def rendered(tmp_path, shown, metrics):
+    write_dashboard(shown, metrics, tmp_path / "page.html", source="a test")
+    return (tmp_path / "page.html").read_text(encoding="utf-8")

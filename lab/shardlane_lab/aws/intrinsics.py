@@ -428,6 +428,23 @@ class Resolver:
         raise TemplateError(f"the condition function {name} is not supported locally")
 
 
+UNRESOLVED = "(known only on AWS)"
+
+
+class LenientResolver(Resolver):
+    """Resolves a reference that has no local value, such as a load balancer's name, to
+    ``UNRESOLVED``. One such reference would otherwise fail a whole dashboard."""
+
+    def _call(self, stack: Stack, name: str, argument: Any) -> Any:
+        try:
+            return super()._call(stack, name, argument)
+        except TemplateError:
+            # Fn::Select fails when it takes a name out of an unresolved ARN.
+            if name not in ("Fn::GetAtt", "Fn::ImportValue", "Fn::GetStackOutput", "Fn::Select"):
+                raise
+            return UNRESOLVED
+
+
 def _is_intrinsic(value: Any) -> bool:
     names = list(value) if isinstance(value, Mapping) else []
     return len(names) == 1 and (names[0] == "Ref" or names[0].startswith("Fn::"))

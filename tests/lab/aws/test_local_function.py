@@ -174,6 +174,7 @@ def test_process_exit_is_an_exit_error_and_the_next_invocation_succeeds(
         "errorMessage": f"RequestId: {died.request_id} Error: {reason}",
     }
     assert died.function_error == "Unhandled"
+    assert sandboxed.lines.count(died.error["errorMessage"]) == 1
     assert not after.failed
 
 
