@@ -79,6 +79,15 @@ def test_arithmetic_counts_a_gap_as_zero_and_can_use_other_expressions(expressio
         ],
         (graph(AGE, [".", "Other", ".", "."]), '"." and "..." are not supported'),
         (graph(AGE, ["...", {"stat": "Sum"}]), '"." and "..." are not supported'),
+        (graph([*AGE, {"region": "eu-west-1"}]), "another account or Region"),
+        (graph([*AGE, {"accountId": "111122223333"}]), "another account or Region"),
+        (
+            {
+                "type": "metric",
+                "properties": {"metrics": [AGE], "setPeriodToTimeRange": True, "start": "-PT3M"},
+            },
+            "a widget's own time range",
+        ),
         (graph(AGE[:3]), "a metric needs a namespace"),
         (graph([*AGE, {"stat": "p0"}]), "the statistic p0"),
         (graph([*AGE, {"period": 10}]), "a period below a minute"),
@@ -99,7 +108,7 @@ def test_unsupported_widget_gives_a_reason_and_the_others_are_drawn(text, widget
     assert "no data" not in page
 
 
-@pytest.mark.parametrize("view", ["gauge", "bar", "pie"])
+@pytest.mark.parametrize("view", ["gauge", "bar", "pie", "table"])
 def test_chart_of_the_time_range_covers_all_minutes(text, view):
     widget = graph([*AGE, MOST])
     widget["properties"] |= {"view": view, "setPeriodToTimeRange": True}
@@ -114,7 +123,7 @@ def test_threshold_is_drawn_on_the_axis_of_its_line(tmp_path):
 @pytest.mark.parametrize(
     ("alarms", "values", "reason"),
     [
-        ((), [1], "only the app's alarms on a single metric"),
+        ((), [1], "it uses a metric query"),
         ((alarm(Statistic="tm99"),), [1], "the statistic tm99"),
         ((alarm(),), [], "there are no metrics"),
     ],
@@ -227,6 +236,23 @@ def test_line_on_a_name_without_a_local_value_is_refused(live_text, tmp_path, re
     }
     SynthesizedApp(tmp_path).stack("shop", resources)
     assert f"Load not drawn: {NOT_RECORDED}" in live_text(read_dashboard(tmp_path))
+
+
+def test_number_without_a_local_value_affects_only_its_alarm(text, tmp_path):
+    limit, widget = {"Fn::ImportValue": "limit"}, graph([*AGE, MOST])
+    widget["properties"]["annotations"] = {"horizontal": [{"value": "@"}]}
+    start, end = json.dumps({"widgets": [widget, TILE]}).split(' "@"')
+    body = {"DashboardBody": {"Fn::Join": ["", [start, limit, end]]}}
+    rule = {"AlarmName": "late", "Namespace": "Own", "MetricName": "Age", "Statistic": "Sum"}
+    rule |= {"Period": 60, "EvaluationPeriods": 1, "Threshold": limit, **SILENCE}
+    resources = {
+        "Alarm": {"Type": "AWS::CloudWatch::Alarm", "Properties": rule},
+        "Dashboard": {"Type": "AWS::CloudWatch::Dashboard", "Properties": body},
+    }
+    SynthesizedApp(tmp_path).stack("shop", resources)
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    assert "age 8" in page
+    assert "late Not evaluated locally" in page
 
 
 @pytest.mark.parametrize("busy_minutes", [1, 20])

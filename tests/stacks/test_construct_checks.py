@@ -212,7 +212,7 @@ def test_the_starting_position_can_be_the_cdks_enum(name):
 def test_a_second_stream_gets_its_own_mapping_alarms_and_dashboard(made):
     shared = made.stack("shared")
     names = [each.properties["AlarmName"] for each in shared.of_type(ALARM)]
-    assert len(set(names)) == len(names) == 20
+    assert len(set(names)) == len(names) == 21
     second = shared.one("AWS::Lambda::EventSourceMapping", BatchSize=500)
     for what in ("failed", "dropped", "on-failure", "dead"):
         alarm = shared.one(ALARM, AlarmName=f"shared-billing-Refunds-{what}")
@@ -236,7 +236,7 @@ def test_separate_lots_keep_the_last_one_and_name_what_is_overridden(made):
 def test_aliases_of_one_function_share_a_lot(made):
     shared = made.stack("shared-aliases")
     assert variables_of(shared)["REDRIVE_BATCH_SIZE"] == "20"
-    assert len(shared.of_type(ALARM)) == 20
+    assert len(shared.of_type(ALARM)) == 21
     assert warnings_of(made, "shared-aliases") == []
 
 
@@ -265,7 +265,7 @@ def test_a_second_stream_in_another_stack_keeps_its_alarm_names(made):
         ("default-size", "at least 30 seconds, or at least 1280 MB"),
         ("small-alias", "a timeout of 29 seconds and 128 MB"),
         ("records4501", "records of 4501 KiB"),
-        ("no-topic", "These 14 alarms notify nobody"),
+        ("no-topic", "These 15 alarms notify nobody"),
         ("adopted", "batching_window_s from 30 to 0, parallelization_factor from 10 to 1."),
     ],
 )

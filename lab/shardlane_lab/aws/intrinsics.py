@@ -439,10 +439,11 @@ class LenientResolver(Resolver):
         try:
             return super()._call(stack, name, argument)
         except TemplateError:
-            # Fn::Select fails when it takes a name out of an unresolved ARN.
-            if name not in ("Fn::GetAtt", "Fn::ImportValue", "Fn::GetStackOutput", "Fn::Select"):
-                raise
             return UNRESOLVED
+
+    def _holds(self, stack: Stack, test: Mapping[str, Any]) -> bool:
+        """Evaluates a condition strictly, because a comparison with ``UNRESOLVED`` is a guess."""
+        return Resolver(self._stacks, self.region, self.account)._holds(stack, test)
 
 
 def _is_intrinsic(value: Any) -> bool:
