@@ -23,7 +23,7 @@ from tools.template import reference_app as reference
 ENDING = re.compile(r" First command: `([^`]+)`\. Runbook: (\S+)#(\S+) in shardlane\.$")
 COUNT_EVENTS = {
     *("failed", "dropped", "on-failure", "destination", "throttled", "table-throttling"),
-    *("schedule", "subscribe", "reads-throttled", "writes-throttled", "gaps"),
+    *("schedule", "subscribe", "reads-throttled", "writes-throttled", "gaps", "mostly-parked"),
 }
 
 

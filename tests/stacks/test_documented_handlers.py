@@ -106,7 +106,7 @@ def test_the_quick_start_synthesizes_without_warnings_and_its_alarms_notify(quic
     assert "aws:cdk:warning" not in made.annotations
     topic = made.one("AWS::SNS::Subscription").properties["TopicArn"]
     alarms = made.of_type("AWS::CloudWatch::Alarm")
-    assert [each.properties["AlarmActions"] for each in alarms] == [[topic]] * 14
+    assert [each.properties["AlarmActions"] for each in alarms] == [[topic]] * 15
 
 
 def test_a_failed_first_deployment_of_the_quick_start_leaves_no_stream(quick_start):

@@ -265,7 +265,7 @@ def as_query(given):
 def test_terraform_has_the_same_alarms(both):
     construct, module = both
     expected, by_id = {}, itemgetter("id")
-    for name in ("Alarmstablethrottling", "Alarmsonfailurequeue"):
+    for name in ("Alarmsmostlyparked", "Alarmstablethrottling", "Alarmsonfailurequeue"):
         alarm = as_arguments(construct.pop(name))
         alarm["metric_query"] = sorted(map(as_query, alarm.pop("metrics")), key=by_id)
         expected[alarm["alarm_name"]] = alarm | {"actions_enabled": True}
