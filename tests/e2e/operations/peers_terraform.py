@@ -25,7 +25,7 @@ from tests.e2e.operations.terraform_operator import (
 from tools.check_terraform import Tofu, installed
 
 NOTHING_PARKED = "No keys are parked for billing.\n"
-ALARMS = 14
+ALARMS = 15
 WEEK_S = 604_800
 PARKED = {"pk": {"S": "lot#shipping#0a"}, "sk": {"S": "1"}}
 """A record of another consumer that shares the table."""
