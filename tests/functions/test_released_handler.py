@@ -33,6 +33,8 @@ for event in json.load(sys.stdin):
     print(json.dumps(handler.lambda_handler(event, Context())))
 """
 VARYING = re.compile(r'"timestamp":"[^"]+"|"Timestamp":\d+|File \\".+?\\", line \d+')
+NEWER_METRIC = re.compile(r',\{"Name":"ReceivedRecords","Unit":"Count"\}|,"ReceivedRecords":\d+')
+"""The only output that the released layer lacks."""
 LOAD = b'{"seq": 0, "sent_ms": 1780000000000}'
 EVENTS = [
     *map(event, ("standard", "efo", "efo-aggregate", "bad-record", "empty")),
@@ -59,7 +61,7 @@ def output_of(code, layer, payloads, folder):
         text=True,
         check=True,
     )
-    return VARYING.sub("", result.stdout).splitlines()
+    return VARYING.sub("", NEWER_METRIC.sub("", result.stdout)).splitlines()
 
 
 @pytest.mark.parametrize("payloads", ["test-load", "any"])
