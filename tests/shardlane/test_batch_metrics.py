@@ -1,6 +1,9 @@
 from __future__ import annotations
 
+import copy
 import json
+import pickle
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -111,12 +114,71 @@ def test_received_records_of_healthy_batches_are_added_to_the_next_line():
     assert [line["ReceivedRecords"] for line in consumer.lines] == [1, 6, 3]
 
 
-def test_threads_that_share_a_processor_count_each_record_once():
-    consumer = Consumer(parking(MemoryParkingStore()))
-    with ThreadPoolExecutor(8) as pool:
-        list(pool.map(consumer, map(str, range(100))))
-    consumer("poison")
-    assert [line["ReceivedRecords"] for line in consumer.lines] == [1, 100]
+def outcome_of(*keys):
+    consumer = Consumer(FailurePolicy.stop())
+    consumer(*keys)
+    return consumer.processor.outcome
+
+
+def test_threads_that_share_a_publisher_count_each_record_once(monkeypatch):
+    outcome, lines = outcome_of("a"), []
+    metrics = BatchMetrics("billing", write=lines.append)
+    metrics.tell(outcome, wall_ms=0, now_s=0)
+    lock, waiting_or_done = telemetry._counter_lock, threading.Event()
+
+    class ObservedLock:
+        def __enter__(self):
+            if not lock.acquire(blocking=False):
+                waiting_or_done.set()
+                lock.acquire()
+
+        def __exit__(self, *_):
+            lock.release()
+
+    class PreemptedCount(int):
+        def __radd__(self, total):
+            """Runs another thread after the total was read, and before it is written."""
+            other = pool.submit(metrics.tell, outcome, wall_ms=0, now_s=0)
+            other.add_done_callback(lambda _: waiting_or_done.set())
+            assert waiting_or_done.wait(60)
+            return total + int(self)
+
+    monkeypatch.setattr(telemetry, "_counter_lock", ObservedLock())
+    with ThreadPoolExecutor(1) as pool:
+        metrics.tell(outcome._replace(received=PreemptedCount(10)), wall_ms=0, now_s=0)
+    metrics.tell(outcome, wall_ms=0, now_s=MIN_PUBLISH_INTERVAL_S)
+    assert [json.loads(line)["ReceivedRecords"] for line in lines] == [1, 12]
+
+
+def test_received_records_includes_unsettled_records():
+    consumer = Consumer(FailurePolicy.stop())
+    consumer("a", "poison", "poison")
+    assert consumer.processor.outcome.unsettled == 2
+    assert [line["ReceivedRecords"] for line in consumer.lines] == [3]
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda value: pickle.loads(pickle.dumps(value))])
+def test_a_copy_of_the_publisher_publishes_metrics(capsys, clone):
+    clone(BatchMetrics("billing")).tell(outcome_of("a", "b"), wall_ms=0, now_s=0)
+    assert json.loads(capsys.readouterr().out)["ReceivedRecords"] == 2
+
+
+def test_a_subclass_can_hold_its_own_lock_while_it_publishes():
+    lines = []
+
+    class Serialized(BatchMetrics):
+        def __init__(self):
+            super().__init__("billing", write=lines.append)
+            self._lock = threading.Lock()
+
+        def publish(self):
+            with self._lock:
+                self.tell(outcome_of("a"), wall_ms=0, now_s=0)
+
+    thread = threading.Thread(target=Serialized().publish, daemon=True)
+    thread.start()
+    thread.join(60)
+    assert [json.loads(line)["ReceivedRecords"] for line in lines] == [1]
 
 
 def test_a_new_count_is_published_by_every_batch(monkeypatch):
