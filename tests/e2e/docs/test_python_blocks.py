@@ -22,6 +22,7 @@ import pytest
 from aws_lambda_powertools.utilities.batch import process_partial_response
 
 from shardlane import Record
+from shardlane.batch.advice import Advice
 from shardlane.consumer import ConsumerError, Producer, Subscription
 from shardlane.testing import without_tables
 from stacks.synth import prepare_node
@@ -205,8 +206,11 @@ def run_page(blocks, request):
 
 
 @pytest.mark.parametrize("page", PYTHON)
-def test_python_blocks_run(page, request):
+def test_python_blocks_run(page, request, monkeypatch):
+    misplaced = []
+    monkeypatch.setattr(Advice, "warn_of_misplaced_entrypoint", misplaced.append)
     run_page(PYTHON[page], request)
+    assert not misplaced
 
 
 @pytest.mark.parametrize(
