@@ -20,7 +20,7 @@ from shardlane_lab.experiment.virtual import SimulatedRun
 from shardlane_lab.predict.fast_run import fast_run
 from shardlane_lab.predict.model import CALIBRATIONS
 from tests.lab.aws.conftest import local_aws
-from tests.lab.aws.synthesized_app import SynthesizedApp
+from tests.lab.aws.synthesized_app import SynthesizedApp, nested_stack
 from tests.lab.dashboard_builders import AGE, MOST, alarm, dashboard, graph, recorded, rendered
 from tests.lab.experiment.skewed_account import finished_run
 
@@ -106,6 +106,81 @@ def test_unsupported_widget_gives_a_reason_and_the_others_are_drawn(text, widget
     assert f"not drawn: {reason}" in page
     assert "age 8" in page
     assert "no data" not in page
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        [*AGE, {"period": 30}],
+        *([{"expression": value}] for value in ("5", "-5", "2 ^ 3", "1 / 0", "TIME_SERIES(5)")),
+    ],
+)
+def test_short_period_or_constant_hides_only_its_own_line(text, line):
+    page = text(dashboard(graph([*AGE, MOST], line)), recorded([8]))
+    assert "age 8" in page
+    assert page.count("is not supported in the preview") == 1
+
+
+def dashboard_resource(*widgets):
+    body = {"Fn::Sub": json.dumps({"widgets": widgets})}
+    return {"Type": "AWS::CloudWatch::Dashboard", "Properties": {"DashboardBody": body}}
+
+
+@pytest.mark.parametrize(
+    ("location", "is_drawn"),
+    [
+        ({"accountId": "${AWS::AccountId}", "region": "${AWS::Region}"}, True),
+        ({"accountId": "111122223333"}, True),
+        ({"region": "eu-west-1"}, True),
+        ({"accountId": "444455556666", "region": "eu-west-1"}, False),
+        ({"accountId": "111122223333", "region": "ap-south-1"}, False),
+    ],
+)
+def test_line_can_name_only_its_own_stacks_account_and_region(text, tmp_path, location, is_drawn):
+    widget = graph([*AGE, MOST | location])
+    widget["properties"]["region"] = "${AWS::Region}"
+    app = SynthesizedApp(tmp_path)
+    app.stack("shop", {"D": dashboard_resource(widget)}, environment="aws://111122223333/eu-west-1")
+    app.stack("replica", {}, environment="aws://444455556666/ap-south-1")
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    assert ("age 8" if is_drawn else "age not drawn: another account or Region") in page
+
+
+def test_stack_without_an_environment_has_the_local_region(text, tmp_path):
+    widget = graph([*AGE, MOST | {"region": "${AWS::Region}"}])
+    widget["properties"]["region"] = "ap-south-1"
+    SynthesizedApp(tmp_path).stack("shop", {"D": dashboard_resource(widget)})
+    assert "age 8" in text(read_dashboard(tmp_path), recorded([8]))
+
+
+@pytest.mark.parametrize("dimensions", [[], ["level"]])
+@pytest.mark.parametrize("place", ["same stack", "other stack", "nested stack", "conditional"])
+def test_lines_and_tiles_of_a_metric_filter_are_refused(text, tmp_path, place, dimensions):
+    published = {"MetricNamespace": "Own", "MetricName": "Age", "MetricValue": "1"}
+    if dimensions:
+        published["Dimensions"] = [{"Key": name, "Value": f"$.{name}"} for name in dimensions]
+    properties = {"LogGroupName": {"Fn::ImportValue": "logs"}, "MetricTransformations": [published]}
+    filters = {"Filter": {"Type": "AWS::Logs::MetricFilter", "Properties": properties}}
+    rule = {"AlarmName": "late", "Namespace": "Own", "MetricName": "Age", "Statistic": "Sum"}
+    rule |= {"Period": 60, "EvaluationPeriods": 1, "Threshold": 1, **SILENCE}
+    rule["Dimensions"] = [{"Name": name, "Value": "ERROR"} for name in dimensions]
+    line = ["Own", "Age", *dimensions, *["ERROR"] * len(dimensions), {"id": "f"}]
+    resources = {
+        "Alarm": {"Type": "AWS::CloudWatch::Alarm", "Properties": rule},
+        "D": dashboard_resource(graph(line, [{"expression": "f + m1"}], [*AGE, MOST]), TILE),
+    }
+    resources |= {
+        "same stack": filters,
+        "nested stack": {"Logs": nested_stack("logs")},
+        "conditional": {"Filter": filters["Filter"] | {"Condition": "OnAws"}},
+    }.get(place, {})
+    conditions = {"OnAws": {"Fn::Equals": [{"Fn::ImportValue": "stage"}, "prod"]}}
+    app = SynthesizedApp(tmp_path).stack("other", filters if place == "other stack" else {})
+    app.stack("shop", resources, nested={"logs": {"Resources": filters}}, Conditions=conditions)
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    reason = "the lab does not run log metric filters"
+    assert f"Age not drawn: {reason} f + m1 not drawn: {reason} age 8" in page
+    assert f"late Not evaluated locally {reason}" in page
 
 
 @pytest.mark.parametrize("view", ["gauge", "bar", "pie", "table"])
@@ -227,8 +302,9 @@ def test_only_a_published_metric_can_have_no_data(live_text, line, is_published)
         {"Fn::Select": [6, {"Fn::Split": [":", {"Fn::ImportValue": "another-app"}]}]},
     ],
 )
-def test_line_on_a_name_without_a_local_value_is_refused(live_text, tmp_path, reference):
-    start, end = json.dumps({"widgets": [graph(["Shop", "Load", "Name", "@"])]}).split("@")
+@pytest.mark.parametrize("line", [["Shop", "Load", "Name", "@"], ["@", "Load"], ["Shop", "@Load"]])
+def test_line_on_a_name_without_a_local_value_is_refused(live_text, tmp_path, reference, line):
+    start, end = json.dumps({"widgets": [graph(line)]}).split("@")
     body = {"DashboardBody": {"Fn::Join": ["", [start, reference, end]]}}
     resources = {
         "Service": {"Type": "AWS::ECS::Service"},

@@ -149,6 +149,8 @@ class Stack:
     """For a nested stack, its parent and the logical ID of its resource there."""
     root_path: str = ""
     """The construct path of this stack or, if it is nested, of its top-level stack."""
+    environment: str = ""
+    """Where the stack is deployed, as ``aws://ACCOUNT/REGION``."""
 
     @property
     def resources(self) -> Mapping[str, Mapping[str, Any]]:
@@ -224,6 +226,7 @@ def _read_stack(folder: Path, artifact_id: str, artifact: Mapping[str, Any]) -> 
         assets=_read_assets(folder, artifact_id),
         folder=folder,
         root_path=artifact.get("displayName", artifact_id),
+        environment=artifact.get("environment", ""),
     )
 
 

@@ -22,6 +22,7 @@ class SynthesizedApp:
         assets: tuple[str, ...] = (),
         nested: dict[str, Json] | None = None,
         outputs: Json | None = None,
+        environment: str = "aws://unknown-account/unknown-region",
         **sections: Any,
     ) -> SynthesizedApp:
         """Add a stack. Each asset is a folder with an empty ``app.py``, at the key ``NAME.zip``.
@@ -47,6 +48,7 @@ class SynthesizedApp:
         self._write(f"{name}.assets.json", {"files": files})
         self._artifacts[name] = {
             "type": "aws:cloudformation:stack",
+            "environment": environment,
             "properties": {"templateFile": f"{name}.template.json"},
         }
         self._write("manifest.json", {"artifacts": self._artifacts})
