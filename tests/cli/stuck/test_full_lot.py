@@ -135,7 +135,7 @@ def test_report_names_only_the_record_that_the_lot_refuses(case, parallelization
 def test_advice_needs_no_access_to_the_stream(logs, report):
     advice = " ".join(report(logs["one batch"], can_read_stream=False)["advice"])
     assert "The parking lot is full" in advice
-    assert "Fix the handler" not in advice
+    assert "fix the handler" not in advice
 
 
 def test_record_stops_blocking_when_it_is_parked(logs, report):

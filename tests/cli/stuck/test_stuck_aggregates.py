@@ -22,7 +22,7 @@ FORMS = {
     "text": lambda entry: f"[WARNING]\t2026-11-30T08:00:00.000Z\t7a3c\t{entry.message}",
     "JSON": lambda entry: json.dumps({"message": entry.message, **entry.fields}),
 }
-MISLEADING = "hangs|Fix the handler|discard|lower BatchSize|FailurePolicy.park"
+MISLEADING = "hangs|fix the handler|discard|lower BatchSize|FailurePolicy.park"
 FAILING_METRICS = counted(Invocations=series(2, 2), Errors=series(2, 2))
 
 
@@ -126,7 +126,7 @@ def test_a_later_failure_of_a_part_replaces_the_diagnosis(deploy, form, failure)
     for _ in range(3):
         deliver(function, 1, parts(bad=[100] if failure == "error" else []))
         advice = " ".join(report(read(log, form))["advice"])
-        assert "Fix the handler" in advice
+        assert "If a dependency is down, restore it. Otherwise, fix the handler" in advice
         assert ("where the handler hangs" in advice) == (failure == "hang")
         assert "bulk handler" not in advice
 
@@ -137,7 +137,7 @@ def test_another_shards_bad_record_keeps_its_advice_except_for_discarding(deploy
     found = read(log)
     found = replace(found, held=(*found.held, held(failing(), shard_id="shardId-000000000002")))
     advice = " ".join(report(found)["advice"])
-    assert re.search("bulk handler.*Fix the handler", advice)
+    assert re.search("bulk handler.*fix the handler", advice)
     assert "discard" not in advice
 
 
@@ -148,7 +148,7 @@ def test_the_log_is_enough_if_the_record_cannot_be_read(deploy):
     assert "Raise the function's timeout" in advice[0]
     assert not re.search(MISLEADING, " ".join(advice))
     old = report(read(log, age_s=900, counted=FAILING_METRICS))["advice"]
-    assert "Fix the handler" in old[0]
+    assert "fix the handler" in old[0]
 
 
 @pytest.mark.parametrize(("stalled_s", "is_cause"), [(120, False), (480, True)])
@@ -159,7 +159,7 @@ def test_an_aggregate_is_not_blamed_for_a_stall_that_began_later(deploy, stalled
     stall = Stall(from_ms=since_ms, to_ms=since_ms, since_ms=since_ms, periods=2)
     advice = report(read(log, age_s=360, held=(held(None),), standstill=stall))["advice"]
     assert ("Raise the function's timeout" in advice[0]) == is_cause
-    assert "Fix the handler" in " ".join(advice)
+    assert "fix the handler" in " ".join(advice)
 
 
 @pytest.mark.parametrize("age_s", [0, 450, 850])

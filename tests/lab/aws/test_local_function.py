@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from shardlane_cli.stuck.function_log import Line, summarize_log
 from shardlane_lab.aws.functions import LocalFunction
 from shardlane_lab.aws.sandbox import InvokeResult
 from shardlane_lab.errors import InvocationRefused
@@ -175,6 +176,8 @@ def test_process_exit_is_an_exit_error_and_the_next_invocation_succeeds(
     }
     assert died.function_error == "Unhandled"
     assert sandboxed.lines.count(died.error["errorMessage"]) == 1
+    logged = summarize_log(Line(*line) for line in enumerate(sandboxed.lines))
+    assert logged.errors == (("Runtime.ExitError", 1),)
     assert not after.failed
 
 

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -327,3 +328,43 @@ def test_a_mapping_that_cannot_read_ends_the_stack_with_its_reason(template: Tem
                     await stack.wait()
 
     asyncio.run(main())
+
+
+OBSERVING_HANDLER = """
+import base64, os
+import boto3
+
+def handler(event, context):
+    (mapping,) = boto3.client("lambda").list_event_source_mappings()["EventSourceMappings"]
+    print("result=" + mapping["LastProcessingResult"], flush=True)
+    exec(base64.b64decode(event["Records"][0]["kinesis"]["data"]))
+"""
+
+
+@pytest.mark.parametrize("failure", ["1 / 0", "os._exit(1)"])
+def test_mapping_reports_the_last_finished_invocation_while_another_runs(tmp_path, failure):
+    resources = {
+        "Stream": stream(),
+        "Function": function(Timeout=60),
+        "M": mapping(attribute("Stream"), ref("Function"), BatchSize=1, MaximumRetryAttempts=0),
+    }
+    SynthesizedApp(tmp_path).stack("S", resources, assets=("code",))
+    (tmp_path / "asset.code" / "app.py").write_text(OBSERVING_HANDLER, encoding="utf-8")
+    results = []
+
+    def on_log(_, line):
+        if line.startswith("result="):
+            results.append(line.removeprefix("result="))
+
+    def send(stack):
+        with closing(local_client("kinesis", stack.kinesis_endpoint)) as kinesis:
+            for code in ("pass", failure, "pass", "pass"):
+                kinesis.put_record(StreamName="orders", Data=code, PartitionKey="key")
+        eventually(lambda: len(results) == 4)
+
+    async def run():
+        async with LocalStack(read_assembly(tmp_path), on_log=on_log) as stack:
+            await asyncio.to_thread(send, stack)
+
+    asyncio.run(run())
+    assert results == ["No records processed", "OK", "PROBLEM: Function call failed", "OK"]
