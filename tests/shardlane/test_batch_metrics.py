@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import copy
 import json
+import multiprocessing
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -148,6 +149,34 @@ def test_threads_that_share_a_publisher_count_each_record_once(monkeypatch):
         metrics.tell(outcome._replace(received=PreemptedCount(10)), wall_ms=0, now_s=0)
     metrics.tell(outcome, wall_ms=0, now_s=MIN_PUBLISH_INTERVAL_S)
     assert [json.loads(line)["ReceivedRecords"] for line in lines] == [1, 12]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_child_that_is_forked_while_another_thread_counts_publishes_metrics(tmp_path):
+    outcome, counting, forked = outcome_of("a"), threading.Event(), threading.Event()
+
+    class PreemptedCount(int):
+        def __radd__(self, total):
+            counting.set()
+            assert forked.wait(60)
+            return total + int(self)
+
+    def publish(name, received):
+        metrics = BatchMetrics("billing", write=(tmp_path / name).write_text)
+        metrics.tell(outcome._replace(received=received), wall_ms=0, now_s=0)
+
+    child = multiprocessing.get_context("fork").Process(target=publish, args=("child", 2))
+    thread = threading.Thread(target=publish, args=("parent", PreemptedCount(3)))
+    thread.start()
+    assert counting.wait(60)
+    child.start()
+    forked.set()
+    thread.join(60)
+    child.join(60)
+    child.kill()
+    child.join()
+    counts = {x.name: json.loads(x.read_text())["ReceivedRecords"] for x in tmp_path.iterdir()}
+    assert counts == {"child": 2, "parent": 3}
 
 
 def test_received_records_includes_unsettled_records():
