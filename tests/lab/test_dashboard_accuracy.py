@@ -183,6 +183,53 @@ def test_lines_and_tiles_of_a_metric_filter_are_refused(text, tmp_path, place, d
     assert f"late Not evaluated locally {reason}" in page
 
 
+def metric_filter(group="logs", name="Errors", value="1"):
+    published = {"MetricNamespace": "Own", "MetricName": name, "MetricValue": value}
+    properties = {"LogGroupName": group, "MetricTransformations": [published]}
+    return {"Type": "AWS::Logs::MetricFilter", "Properties": properties}
+
+
+@pytest.mark.parametrize("place", ["group", "name", "value"])
+@pytest.mark.parametrize("index", [{"Ref": "Index"}, "{{resolve:ssm:index}}"])
+def test_metric_filter_can_select_by_an_index_that_only_aws_knows(text, tmp_path, place, index):
+    resources = {
+        "Filter": metric_filter(**{place: {"Fn::Select": [index, ["1", "2"]]}}),
+        "D": dashboard_resource(graph([*AGE, MOST], ["Own", "Errors"])),
+    }
+    SynthesizedApp(tmp_path).stack("shop", resources, Parameters={"Index": {"Type": "Number"}})
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    assert "age 8" in page
+    assert ("does not run log metric filters" in page) == (place != "name")
+
+
+@pytest.mark.parametrize(
+    ("section", "value"),
+    [
+        ("Outputs", "1"),
+        ("Parameters", {"Ref": "Inner"}),
+        ("Conditions", {"Fn::If": ["Missing", "1", "2"]}),
+        ("Mappings", {"Fn::FindInMap": ["Missing", "a", "b"]}),
+        ("Metadata", {"Fn::GetAtt": ["Inner", "Outputs.Value"]}),
+    ],
+)
+def test_nested_yaml_template_can_have_an_empty_section(text, tmp_path, section, value):
+    resources = {"Filter": metric_filter(value=value), "Inner": nested_stack("inner")}
+    resources["Inner"]["Properties"]["Parameters"] = None
+    inner = {
+        "Parameters": {"Value": {"Type": "String", "Default": "1"}},
+        "Resources": {},
+        "Outputs": {"Value": {"Value": {"Ref": "Value"}}},
+    }
+    board = dashboard_resource(graph([*AGE, MOST], ["Own", "Errors"]))
+    SynthesizedApp(tmp_path).stack(
+        "shop", {"Logs": nested_stack("logs"), "D": board}, nested={"logs": {}, "inner": inner}
+    )
+    yaml = f"{section}:\nResources: {json.dumps(resources)}\n"
+    (tmp_path / "logs.nested.template.json").write_text(yaml)
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    assert "age 8 Errors not drawn: the lab does not run log metric filters" in page
+
+
 @pytest.mark.parametrize("view", ["gauge", "bar", "pie", "table"])
 def test_chart_of_the_time_range_covers_all_minutes(text, view):
     widget = graph([*AGE, MOST])

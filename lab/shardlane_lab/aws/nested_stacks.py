@@ -42,9 +42,11 @@ def _load(parent: Stack, logical_id: str) -> Stack:
     template = parse_template(read_text(file), str(file))
     # A macro such as AWS::Include has no type, so its name is used as the type.
     resources = {name: {"Type": name} | resource for name, resource in template.resources.items()}
+    # YAML reads an empty section, such as "Outputs:", as null.
+    sections = {name: value for name, value in template.document.items() if value is not None}
     return replace(
         parent,
         name=f"{parent.name}-{shorten_logical_id(logical_id, parent.resources)}",
-        template=template.document | {"Resources": resources},
+        template=sections | {"Resources": resources},
         parent=(parent, logical_id),
     )
