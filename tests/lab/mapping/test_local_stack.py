@@ -368,3 +368,32 @@ def test_mapping_reports_the_last_finished_invocation_while_another_runs(tmp_pat
 
     asyncio.run(run())
     assert results == ["No records processed", "OK", "PROBLEM: Function call failed", "OK"]
+
+
+def test_mapping_reports_a_throttled_invocation_as_a_problem(tmp_path):
+    resources = {
+        "Stream": stream(),
+        "Function": function(ReservedConcurrentExecutions=0),
+        "M": mapping(attribute("Stream"), ref("Function"), StartingPosition="TRIM_HORIZON"),
+    }
+    SynthesizedApp(tmp_path).stack("S", resources, assets=("code",))
+
+    def first_result(stack):
+        with closing(local_client("kinesis", stack.kinesis_endpoint)) as kinesis:
+            kinesis.put_record(StreamName="orders", Data="1", PartitionKey="key")
+        with closing(
+            local_client("lambda", stack.variables()["AWS_ENDPOINT_URL_LAMBDA"])
+        ) as client:
+
+            def result():
+                (entry,) = client.list_event_source_mappings()["EventSourceMappings"]
+                return entry["LastProcessingResult"]
+
+            eventually(lambda: result() != "No records processed")
+            return result()
+
+    async def run():
+        async with LocalStack(read_assembly(tmp_path)) as stack:
+            return await asyncio.to_thread(first_result, stack)
+
+    assert asyncio.run(run()) == "PROBLEM: Function call failed"

@@ -119,6 +119,26 @@ def test_due_key_waits_for_the_schedule_and_the_batch_keeps_its_rows(placement):
     assert (shop.committed, shop.parked()) == ([2, 4, 1, 3], {})
 
 
+def test_stream_event_that_is_not_a_mapping_is_followed_by_a_redrive_without_a_warning(caplog):
+    class Envelope:
+        def __getitem__(self, name):
+            return event_from([("a", 2)], start=2)[name]
+
+    app, known, rows = Deployment(), {"b"}, []
+
+    def write(record):
+        if record.partition_key not in known:
+            raise LookupError("unknown customer")
+        rows.append(record.json())
+
+    function = app.function(write, lambda event: {"Records": event["Records"]})
+    function(event_from([("b", 0), ("a", 1)]), Context())
+    known.add("a")
+    app.clock.now_s += 120
+    function(Envelope(), Context())
+    assert (rows, app.parked(), warnings(caplog)) == ([0, 1, 2], {}, [])
+
+
 QUEUE_EVENT = {"Records": [{"body": "x"}]}
 
 
