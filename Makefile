@@ -103,7 +103,7 @@ lowest: setup ## Test the Lambda processor with the oldest Powertools and boto3 
 recipes: setup ## Test the manual's database examples with PostgreSQL, MariaDB and PgBouncer
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/databases -r tests/e2e/docs/peers_databases.txt
 	@PYTHONPATH=.venv/databases $(BIN)/python -m pytest -q tests/e2e/docs/peers_databases.py tests/e2e/docs/peers_recipes.py \
-	  tests/e2e/docs/peers_own_consumer.py
+	  tests/e2e/docs/peers_flask.py tests/e2e/docs/peers_own_consumer.py
 
 peers: lowest recipes ## Test with real databases, SDKs, OpenTofu, the worker's image and third-party consumers (see CONTRIBUTING.md)
 	@$(BIN)/python -m pip install -q --upgrade --target .venv/peers -r tests/shardlane/peers_clients.txt

@@ -61,6 +61,23 @@ def django_connected(url, options):
         connection.close_pool()
 
 
+def flask_shop(url, **engine_options):
+    """Return the module ``shop`` of a Flask app."""
+    from flask import Flask
+    from flask_sqlalchemy import SQLAlchemy
+
+    app, db = Flask("shop"), SQLAlchemy()
+    app.config.update(SQLALCHEMY_DATABASE_URI=url, SQLALCHEMY_ENGINE_OPTIONS=engine_options)
+    db.init_app(app)
+
+    class Order(db.Model):
+        __tablename__ = "orders"
+        id = db.Column(db.Integer, primary_key=True)
+        cents = db.Column(db.Integer)
+
+    return SimpleNamespace(app=app, db=db, Order=Order)
+
+
 def function_of(handler, around_batch=nullcontext):
     """Return a function that parks bad records, and calls the processor within ``around_batch``."""
     lot = ParkingLot(consumer="billing", store=MemoryParkingStore())

@@ -35,7 +35,7 @@ from bench.databases import HOST
 from shardlane import FailurePolicy, KeyedBatchProcessor, PartialFailure, Record
 from tests.e2e.docs.blocks import named
 from tests.e2e.docs.database_faults import USER, MariaDB, PostgreSQL
-from tests.e2e.docs.database_recipes import OrderRow, django_connected
+from tests.e2e.docs.database_recipes import OrderRow, django_connected, flask_shop
 from tests.e2e.docs.database_relay import COMMIT, INSERT
 from tests.support.database_servers import mariadb, pgbouncer, postgresql, wait_until
 from tests.support.entries import Context, reported
@@ -48,6 +48,7 @@ BLOCKS = {
     "SQLAlchemy Core": ["sqlalchemy-core"],
     "SQLAlchemy ORM": ["sqlalchemy-core", "sqlalchemy-orm"],
     "Django": ["django-insert"],
+    "Flask-SQLAlchemy": ["flask-insert"],
     "Async psycopg 3": ["async-pool"],
 }
 """The examples that a user of each library copies after the first one."""
@@ -55,6 +56,8 @@ RECIPES = [
     *((name, on) for on in ("postgresql", "pgbouncer") for name in BLOCKS if name != "PyMySQL"),
     *((name, "mariadb") for name in ("PyMySQL", "SQLAlchemy Core", "SQLAlchemy ORM")),
     *((f"SQLAlchemy {name} with psycopg 2", "postgresql") for name in ("Core", "ORM")),
+    ("Flask-SQLAlchemy", "mariadb"),
+    ("Flask-SQLAlchemy with psycopg 2", "postgresql"),
 ]
 POLICIES = {
     "park": None,
@@ -119,11 +122,21 @@ def copy_recipe(library, shop, monkeypatch):
         monkeypatch.setitem(sys.modules, "shop.models", SimpleNamespace(Order=order))
     monkeypatch.setitem(sys.modules, "shop.tables", SimpleNamespace(Order=OrderRow))
     monkeypatch.setenv("DATABASE_URL", shop.url(scheme))
+    if library == "Flask-SQLAlchemy":
+        monkeypatch.setitem(sys.modules, "shop", copy_flask_setup(names))
     for block in BLOCKS[library]:
         run(block, names)
     names["workers"] = 16 if BLOCKS[library] else 1
     close_afterwards(names, shop.stack)
     return names
+
+
+def copy_flask_setup(names):
+    """Copy the undecorated listener, and return a Flask app with the printed engine's options."""
+    core = named("sqlalchemy-core").text
+    exec(re.search(r"(?s)def replace_connections.*?\n\n", core)[0], names)
+    call = re.search(r"(?s)create_engine\(.*?\)", core)[0]
+    return eval(call, names | {"create_engine": flask_shop})
 
 
 def close_afterwards(names, stack):
@@ -146,7 +159,13 @@ def bulk_handler(names, block):
     run(block, own)
     if not inspect.iscoroutinefunction(insert := names["insert"]):
         own["insert"] = insert
-        return own["write_orders"]
+        context = names["app"].app_context if "app" in names else nullcontext
+
+        def write_in_context(records):
+            with context():
+                own["write_orders"](records)
+
+        return write_in_context
 
     async def write_orders(records):  # The guide prints only synchronous ones.
         loop = asyncio.get_running_loop()
@@ -347,6 +366,21 @@ def test_every_library_of_the_guide_is_tested():
 )
 def test_recipe_commits_every_row(library, event, policy, shop, monkeypatch):
     function = Function(shop, copy_recipe(library, shop, monkeypatch), policy, EVENTS[event][1])
+    check_every_row_is_committed(event, function, shop)
+
+
+@pytest.mark.parametrize("policy", ["park", "stop"])
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize(("library", "server"), [x for x in RECIPES if "Flask" in x[0]])
+def test_flask_recipe_commits_every_row_in_an_outer_context(
+    library, event, policy, shop, monkeypatch
+):
+    names = copy_recipe(library, shop, monkeypatch)
+    function = Function(shop, names, policy, EVENTS[event][1], names["app"].app_context)
+    check_every_row_is_committed(event, function, shop)
+
+
+def check_every_row_is_committed(event, function, shop):
     go_through(event, function, shop)
     assert function.lost() == set()
     invalid = {VICTIM} if event == "PartialFailure" else set()
