@@ -16,9 +16,16 @@ from shardlane.consumer import Source, by_key, workers
 from shardlane.kcl import adapter as kcl
 from shardlane.parking.stores import MemoryParkingStore
 from tests.e2e.docs.blocks import named
-from tests.e2e.docs.peers_recipes import BATCH_SIZE, MAX_RETRIES, Function, copy_recipe, ports, shop
+from tests.e2e.docs.deployed_recipes import (
+    BATCH_SIZE,
+    MAX_RETRIES,
+    Function,
+    copy_recipe,
+    ports,
+    shop,
+)
 from tests.shardlane.consumer.realtime import Stream, running
-from tests.shardlane.kcl.test_kcl import Engine
+from tests.shardlane.kcl.fake_engine import Engine
 from tests.support.database_servers import wait_until
 from tests.support.parking_function import NO_WAIT
 from tests.support.stepped_clock import SteppedClock
