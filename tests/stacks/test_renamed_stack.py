@@ -197,9 +197,8 @@ def test_a_shared_stream_consumer_is_retained_with_its_policy_and_not_created_ag
     refer = f'fan_out = aws_kinesis.{printed_code("StreamConsumer.")}(self, "Shared", "{arn}")\n'
     share = (
         "from aws_cdk import RemovalPolicies, aws_iam\n"
-        "consumer = fan_out\n"
-        'consumer.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
-        f"{printed_code('RemovalPolicies.of(consumer)')}\n"
+        'fan_out.grant_read(aws_iam.AccountPrincipal("111122223333"))\n'
+        f"{printed_code('RemovalPolicies.of(fan_out)')}\n"
         # The grant also gives the stream a resource policy.
         f"stream = orders.stream\n{printed_code('RemovalPolicies.of(stream)')}\n"
     )
