@@ -45,13 +45,13 @@ def billing_mapping(made):
     return mapping
 
 
-def renamed(consumer, prod):
+def renamed(consumer, before):
     lines = named("keep-table").text + named("rename-construct").text
-    lines = lines.replace("LOGICAL_ID", billing_mapping(prod).logical_id)
+    lines = lines.replace("LOGICAL_ID", billing_mapping(before).logical_id)
     return lines + 'consumers["billing"] = consumer.watched\n'
 
 
-def switched_to_fan_out(consumer, prod):
+def switched_to_fan_out(consumer, before):
     start = re.search(r"mapping=MappingProps\(.+\)", named("cdk-fan-out").text)[0]
     return named("own-fan-out").text + consumer.replace("orders.stream", f"fan_out, {start}")
 
@@ -66,6 +66,6 @@ def test_printed_condition_changes_only_its_stage(synthesize, deployed, change, 
 
     assert synthesize("dev", lines).templates == deployed["dev"].templates
     assert synthesize("dev", changed).templates != deployed["dev"].templates
-    prod = synthesize("prod", lines)
-    assert prod.templates != deployed["prod"].templates
-    assert (lost(deployed["prod"], prod), conflicts(deployed["prod"], prod)) == (replaced, [])
+    after = synthesize("prod", lines)
+    assert after.templates != deployed["prod"].templates
+    assert (lost(deployed["prod"], after), conflicts(deployed["prod"], after)) == (replaced, [])
