@@ -19,6 +19,7 @@ from shardlane_cli.common.text import printable
 
 STATUS_INTERVAL_S = 5.0
 PROBLEM_COUNTERS = ("dropped", "parked", "retries", "throttles", "read_errors", "leases_lost")
+_SDK_LOGGERS = ("boto3", "botocore")
 
 
 def keep_lines_whole() -> None:
@@ -60,11 +61,18 @@ def _serialize_writes(file: io.FileIO, lock: threading.RLock) -> None:
 
 
 def configure_logging(level: str) -> None:
-    """Sends the log to standard error, unless the handler's module has configured logging."""
+    """Sends the log to standard error, unless the handler's module has configured logging.
+
+    At ``debug``, the AWS SDK's loggers stay at ``INFO``, because their debug messages contain
+    credentials, secrets and payloads. A level that the module has set for them takes precedence.
+    """
     log = logging.StreamHandler()
     log.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(message)s"))
     log.addFilter(lambda record: not _is_powertools_duplicate(record))
     logging.basicConfig(level=level.upper(), handlers=[log])
+    if level == "debug" and log in logging.root.handlers:
+        for logger in map(logging.getLogger, _SDK_LOGGERS):
+            logger.setLevel(logger.level or logging.INFO)
 
 
 def _is_powertools_duplicate(record: logging.LogRecord) -> bool:

@@ -13,6 +13,7 @@ from botocore.credentials import SSOProvider
 
 ROLE = "arn:aws:iam::123456789012:role/reader"
 SOURCES = ("role profile", "web identity", "container", "sso", "credential_process")
+SECRET_KEY, IDENTITY_TOKEN = "dummy-secret-key", "dummy-identity-token"
 _BASE = "[profile base]\naws_access_key_id = base\naws_secret_access_key = base\n"
 _START_URL = "https://sso.invalid/start"
 _TRANSACTION_ACTIONS = {"ConditionCheck": "ConditionCheckItem"} | {
@@ -51,7 +52,7 @@ class Gateway:
     def credentials(self):
         return {
             "AccessKeyId": f"key{self._generation}",
-            "SecretAccessKey": "secret",
+            "SecretAccessKey": SECRET_KEY,
             "SessionToken": self.token,
             "Expiration": f"{datetime.now(UTC) + self.lifetime:%Y-%m-%dT%H:%M:%SZ}",
         }
@@ -72,15 +73,17 @@ class Gateway:
         if source == "role profile":
             return f"role_arn = {ROLE}\nsource_profile = base\n", {}
         if source == "web identity":
-            (token := self.folder / "identity").write_text("identity")
+            (token := self.folder / "identity").write_text(IDENTITY_TOKEN)
             return "", {"AWS_ROLE_ARN": ROLE, "AWS_WEB_IDENTITY_TOKEN_FILE": token}
         if source == "container":
             return "", {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{self.url}/container"}
         if source == "credential_process":
             return f"credential_process = cat '{self.folder / 'process.json'}'\n", {}
-        monkeypatch.setattr(SSOProvider, "_SSO_TOKEN_CACHE_DIR", str(self.folder))
-        cached = self.folder / f"{hashlib.sha1(_START_URL.encode()).hexdigest()}.json"
-        cached.write_text(json.dumps({"accessToken": "sso", "expiresAt": "2099-01-01T00:00:00Z"}))
+        (cache := self.folder / ".aws/sso/cache").mkdir(parents=True)  # For a child with this HOME.
+        monkeypatch.setattr(SSOProvider, "_SSO_TOKEN_CACHE_DIR", str(cache))
+        cached = cache / f"{hashlib.sha1(_START_URL.encode()).hexdigest()}.json"
+        login = {"accessToken": IDENTITY_TOKEN, "expiresAt": "2099-01-01T00:00:00Z"}
+        cached.write_text(json.dumps(login))
         account = "sso_region = us-east-1\nsso_account_id = 123456789012\nsso_role_name = reader\n"
         return f"sso_start_url = {_START_URL}\n{account}", {}
 
