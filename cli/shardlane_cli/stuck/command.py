@@ -18,6 +18,7 @@ from typing import Any
 
 from shardlane.clock import Clock, SystemClock
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
+from shardlane.parking.stores import ParkedKey
 from shardlane_cli.common.aws import (
     Clients,
     add_account_options,
@@ -63,6 +64,7 @@ from shardlane_cli.stuck.diagnosis import (
     find_still_failing,
     has_shard_moved_past,
 )
+from shardlane_cli.stuck.error_summary import summarize_errors
 from shardlane_cli.stuck.function_log import (
     FILTER_PATTERN,
     INVOCATION_END_PATTERN,
@@ -78,6 +80,7 @@ MAX_LOG_SEARCH_S = 15
 """The time limit of one log search. A limit is needed because FilterLogEvents can return any number
 of empty pages."""
 MAX_BLOCKING_RECORDS = 10
+MAX_SAMPLED_KEYS = 100
 FAILURE_FIELDS = ("last_ms", "invocations", "attempts", "reason")
 
 _READING_METRICS = {
@@ -87,6 +90,7 @@ _READING_METRICS = {
     "SubscribeToShard.Success",
 }
 _NO_FIELDS: Fields[str, Any] = {}
+_NO_KEYS: tuple[ParkedKey, ...] = ()
 _UNKNOWN_BACKLOG: tuple[int | None, int] = (None, 0)
 
 
@@ -113,7 +117,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def execute(args: argparse.Namespace) -> int:
     clock = SystemClock()
     with open_clients(args) as clients:
-        facts = FactReader(clients, args.minutes * 60, clock).read_facts(args.stream)
+        reader = FactReader(clients, args.minutes * 60, clock, samples_keys=not args.json)
+        facts = reader.read_facts(args.stream)
     now_ms = clock.wall_ms()
     findings = [diagnose(mapping_facts, now_ms) for mapping_facts in facts]
     options = format_account_options(args)
@@ -140,12 +145,14 @@ def execute(args: argparse.Namespace) -> int:
 class FactReader:
     """Reads the settings, metrics and logs of mappings from AWS, as ``Facts`` objects.
 
-    ``window_s`` is how many seconds of metrics and logs to read.
+    ``window_s`` is how many seconds of metrics and logs to read. ``samples_keys`` is whether to
+    read some parked keys, whose errors only the text report shows.
     """
 
     clients: Clients
     window_s: int
     clock: Clock
+    samples_keys: bool = True
 
     def read_facts(self, stream: str | None) -> list[Facts]:
         """Returns the ``Facts`` of each mapping that reads the stream, directly or through a stream
@@ -212,6 +219,10 @@ class FactReader:
             ),
             window_ms=self.window_s * 1000,
         )
+        if facts.parked_keys and self.samples_keys:
+            read_sample = partial(self._sample_parked_keys, function)
+            sample = read_optional(read_errors, "sample of the parking lot", _NO_KEYS, read_sample)
+            facts = replace(facts, parked_sample=sample)
         waiting, hidden = read_optional(
             read_errors,
             "on-failure destination",
@@ -314,6 +325,12 @@ class FactReader:
         store = DynamoDBParkingStore(table, client=self.clients("dynamodb"))
         return store.count_keys(consumer, limit=MAX_COUNTED_KEYS)
 
+    def _sample_parked_keys(self, function: Fields[str, Any]) -> tuple[ParkedKey, ...]:
+        """Returns the first parked keys in hash order, which is unrelated to their errors."""
+        variables = function["Environment"]["Variables"]
+        store = DynamoDBParkingStore(variables["PARKING_TABLE"], client=self.clients("dynamodb"))
+        return tuple(store.keys(variables["PARKING_CONSUMER"], MAX_SAMPLED_KEYS))
+
     def _count_backlog(self, mapping: Mapping) -> tuple[int | None, int]:
         """Returns the number of messages at the mapping's on-failure destination, and how many of
         them are in flight or delayed.
@@ -396,6 +413,7 @@ def _format_finding(
             f"(measured {format_duration(now_ms - age.at_ms)} ago)"
         )
     yield _wrap_report_line(f"{mapping.function}  {finding.status.value.upper()}  {how}", "  ")
+    yield from (wrap_text(error, "    error: ", " " * 11) for error in summarize_errors(finding))
     yield _wrap_report_line(f"mapping {mapping.uuid} ({kind})")
     if finding.status.is_blocked:
         for held in facts.held:
@@ -406,8 +424,8 @@ def _format_finding(
             yield _wrap_report_line(
                 "The blocking record was not found. It is among the oldest unread ones."
             )
-        if not facts.held:
-            yield from _format_forecast(forecast_outcome(facts, None)._asdict(), facts, now_ms)
+        for sentence in forecast_outcome(facts, None).next:
+            yield _wrap_report_line(sentence, "    next: ")
     yield from (_wrap_report_line(note, "    note: ") for note in finding.notes)
     for sentence, command in suggest_actions(finding):
         yield _wrap_report_line(sentence + (":" if command else ""), "    do:   ")
@@ -441,11 +459,10 @@ def _format_blocking_record(fields: dict[str, Any], facts: Facts, now_ms: float)
     else:
         standing += "; estimated from the iterator age, so the cause may be before or after it"
     yield _wrap_report_line(standing, "      ")
-    yield from _format_forecast(fields, facts, now_ms)
+    yield from _format_deadlines(fields, facts, now_ms)
 
 
-def _format_forecast(forecast: dict[str, Any], facts: Facts, now_ms: float) -> Iterator[str]:
-    yield from (_wrap_report_line(line, "    next: ") for line in forecast["next"])
+def _format_deadlines(forecast: dict[str, Any], facts: Facts, now_ms: float) -> Iterator[str]:
     retries, unless = facts.mapping.retries, ""
     if retries != INFINITE:
         unless = f", unless the retry limit of {retries} discards it first"

@@ -97,6 +97,16 @@ def test_stuck_exits_with_1_and_prints_no_key_and_no_payload(stage: Stage, poiso
     assert "key bob" in stage.shardlane("stuck", "--keys", status=1)
 
 
+@pytest.mark.parametrize(
+    ("function", "error"), [("stop", "ValueError: a bad amount"), ("park", "ValueError parked 1 ")]
+)
+def test_stuck_names_the_error_directly_after_the_status(stage, poison, function, error):
+    written = stage.shardlane("stuck", "--stream", STREAM, status=1)
+    assert (
+        written.partition(f"\n  {function}  ")[2].split("\n")[1].startswith(f"    error: {error}")
+    )
+
+
 def test_peek_shows_the_payload_only_if_it_is_asked_for(stage: Stage, poison: str) -> None:
     look = ("peek", "--stream", STREAM, "--sequence", poison)
     bare = stage.shardlane(*look)
