@@ -202,6 +202,16 @@ def test_metric_filter_can_select_by_an_index_that_only_aws_knows(text, tmp_path
     assert ("does not run log metric filters" in page) == (place != "name")
 
 
+@pytest.mark.parametrize("name", ["LogGroupName", "FilterPattern"])
+def test_other_properties_of_a_metric_filter_are_ignored(text, tmp_path, name):
+    resources = {"Filter": metric_filter(), "D": dashboard_resource(graph(["Own", "Errors"]))}
+    # Only AWS can expand the macro, and the lab cannot evaluate the function without it.
+    resources["Filter"]["Properties"][name] = {"Fn::Join": {"Fn::Transform": {"Name": "Parts"}}}
+    SynthesizedApp(tmp_path).stack("shop", resources)
+    page = text(read_dashboard(tmp_path), recorded([8]))
+    assert "Errors not drawn: the lab does not run log metric filters" in page
+
+
 @pytest.mark.parametrize(
     ("section", "value"),
     [
