@@ -30,7 +30,9 @@ def printed_grant():
     return re.search(r"`(lot\.grant.+?)`", printed_steps())[1]
 
 
-def synthesize_step(step, folder, grant, *, function_in, stream_in, fan_out=False, table=None):
+def synthesize_step(
+    step, folder, grant, *, function_in, stream_in, fan_out=False, table=None, consumer_in="new"
+):
     """Synthesize the app with the stack ``new``. A resource in ``None`` is outside the app."""
     app = App(outdir=str(folder / str(step)), analytics_reporting=False)
     new = Stack(app, "new")
@@ -47,7 +49,7 @@ def synthesize_step(step, folder, grant, *, function_in, stream_in, fan_out=Fals
     if step == 3:
         if fan_out:
             source = aws_kinesis.StreamConsumer(
-                new, "FanOut", stream=source, stream_consumer_name="billing"
+                stacks[consumer_in], "FanOut", stream=source, stream_consumer_name="billing"
             )
         arguments = {"consumer": lot.part("billing"), "on_failure": queue, "paused": True}
         KeyedConsumer(new, "Billing", function=function, source=source, **arguments)
@@ -116,6 +118,19 @@ def test_without_the_grant_the_mapping_depends_on_a_missing_policy(function_in, 
     app = {"function_in": function_in, "stream_in": None}
     before, after = (synthesize_step(step, tmp_path, "", **app) for step in (2, 3))
     assert missing_types(before, after) == ["AWS::IAM::Policy"]
+
+
+@pytest.mark.parametrize("consumer_in", ["other", "new"])
+def test_stream_consumer_must_stay_with_a_function_that_stays(consumer_in, tmp_path):
+    app = {"function_in": "other", "stream_in": "other", "fan_out": True}
+    if consumer_in == "new":
+        with pytest.raises(RuntimeError, match="DependencyCycle"):
+            synthesize_step(3, tmp_path, printed_grant(), **app)
+    else:
+        made = synthesize_step(3, tmp_path, printed_grant(), consumer_in=consumer_in, **app)
+        moved = {each["Type"] for each in made.templates["new"]["Resources"].values()}
+        assert moved & set(IMPORTED) == {"AWS::Lambda::EventSourceMapping"}
+    assert "`DependencyCycle`" in printed_steps().partition("\n1. ")[0]
 
 
 def test_the_import_needs_force_and_precedes_every_alarm(tmp_path):

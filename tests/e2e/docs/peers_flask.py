@@ -93,6 +93,61 @@ def test_one_worker_needs_no_context_but_one_in_insert_loses_changes(
     assert (charged(shop), function.position, function.errors) == (kept, BATCH_SIZE, [])
 
 
+def one_worker(names, shop, handle, policy, rolls_back):
+    """Return a function whose calls share a context that was entered at import."""
+
+    def record_handler(record):
+        try:
+            handle(record)
+        except Exception:
+            if rolls_back:
+                names["db"].session.rollback()
+            raise
+
+    names |= {"workers": 1, "record_handler": record_handler}
+    shop.stack.enter_context(names["app"].app_context())
+    return Function(shop, names, policy)
+
+
+@pytest.mark.parametrize("policy", ["park", "drop"])
+@pytest.mark.parametrize("rolls_back", [True, False])
+def test_bad_row_fails_one_workers_healthy_rows_unless_it_rolls_back(
+    names, shop, rolls_back, policy
+):
+    bad = 5
+    function = one_worker(
+        names, shop, lambda record: names["insert"]([record.json()]), policy, rolls_back
+    )
+    function.payloads[bad] = {"id": bad, "cents": None}
+    function.deliver(BATCH_SIZE)
+    healthy = [n for n in range(BATCH_SIZE if rolls_back else bad) if n != bad]
+    assert shop.committed() == healthy
+    assert function.has_seen("PendingRollbackError") is not rolls_back
+    if policy == "park":
+        assert (function.parked() == {bad}) is rolls_back
+
+
+@pytest.mark.parametrize("policy", ["park", "stop"])
+@pytest.mark.parametrize("rolls_back", [True, False])
+def test_failed_calls_change_is_committed_by_the_next_call_unless_it_rolls_back(
+    names, shop, rolls_back, policy
+):
+    shop.execute("insert into orders values (-1, 0)")
+    failing = {5}
+
+    def charge(record):
+        names["db"].session.get(names["Order"], -1).cents += 1
+        if record.json()["id"] in failing:
+            failing.clear()
+            raise ValueError("the payment service failed")
+        names["insert"]([record.json()])
+
+    function = one_worker(names, shop, charge, policy, rolls_back)
+    function.deliver(BATCH_SIZE, MAX_RETRIES)
+    assert shop.committed() == list(range(-1, BATCH_SIZE))
+    assert charged(shop) == BATCH_SIZE + (0 if rolls_back else 1)
+
+
 class Incident:
     """A bad row that the database accepts after ``repair``."""
 
