@@ -101,6 +101,7 @@ def test_stuck_exits_with_1_and_prints_no_key_and_no_payload(stage: Stage, poiso
     ("function", "error"), [("stop", "ValueError: a bad amount"), ("park", "ValueError parked 1 ")]
 )
 def test_stuck_names_the_error_directly_after_the_status(stage, poison, function, error):
+    stage.publish()
     written = stage.shardlane("stuck", "--stream", STREAM, status=1)
     assert (
         written.partition(f"\n  {function}  ")[2].split("\n")[1].startswith(f"    error: {error}")

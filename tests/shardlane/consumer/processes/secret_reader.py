@@ -2,7 +2,6 @@
 
 import logging
 import os
-import signal
 
 from aws_lambda_powertools.utilities.parameters import get_secret
 
@@ -14,4 +13,3 @@ def bill(record):
         raise ValueError("a bad order")
     password = get_secret("database")
     logging.getLogger("billing").debug("the password has %d characters", len(password))
-    os.kill(os.getpid(), signal.SIGTERM)

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.e2e.operations.stage import eventually
 from tests.shardlane.consumer.processes.consumer_process import PATIENCE_S
 from tests.shardlane.consumer.processes.gateway import IDENTITY_TOKEN, SECRET_KEY, SOURCES
 
@@ -16,7 +17,6 @@ pytestmark = pytest.mark.long("it runs workers in real time")
 HANDLER = "tests.shardlane.consumer.processes.secret_reader:bill"
 PASSWORD, PAYLOAD = "dummy-database-password", "dummy card number"
 OWN_LINE = f"the password has {len(PASSWORD)} characters"
-PARK_AT_ONCE = ("--on-failure", "park", "--attempts", "1")
 
 
 @pytest.fixture(scope="module")
@@ -31,25 +31,38 @@ def secrets_url(services):
 def consume(services, gateway, secrets_url, name, monkeypatch):
     """Returns the output of a worker that fails on one record and reads a secret for the next."""
 
-    def run(*options, source="role profile", level="debug", setup=""):
+    def run(source="role profile", policy="park", reader="polling", setup=""):
         services.create_stream(name, 1)
         services.create_parking_table(name)
         services.put(name, (PAYLOAD, "alice"), ("last", "bob"))
         gateway.use(source, monkeypatch)
         command = [sys.executable, "-m", "shardlane_cli.main", "consume", name]
-        command += ["--handler", HANDLER, "--start", "horizon", "--log-level", level]
-        command += ["--parking-table", name, "--leases", f"dynamodb:{name}-leases", "--quiet"]
-        variables = {"AWS_ENDPOINT_URL_SECRETS_MANAGER": secrets_url, "LOGGING_SETUP": setup}
-        worker = subprocess.run(
-            [*command, *(options or PARK_AT_ONCE)],
-            env=os.environ | variables | {"HOME": str(gateway.folder)},
-            capture_output=True,
-            text=True,
-            timeout=PATIENCE_S,
-            check=False,
-        )
-        assert worker.returncode == 0, worker.stderr
-        return worker.stdout + worker.stderr
+        command += ["--handler", HANDLER, "--start", "horizon", "--log-level", "debug"]
+        command += ["--on-failure", policy, "--parking-table", name, "--source", reader]
+        command += ["--leases", f"dynamodb:{name}-leases"]
+        environment = os.environ | {
+            "AWS_ENDPOINT_URL_SECRETS_MANAGER": secrets_url,
+            "HOME": str(gateway.folder),
+            "LOGGING_SETUP": setup,
+        }
+        log = gateway.folder / "log"
+
+        def has_finished():
+            assert worker.poll() is None, log.read_text("utf-8")
+            is_parked = PAYLOAD in str(services.dynamodb.scan(TableName=name)["Items"])
+            return OWN_LINE.encode() in log.read_bytes() and is_parked == (policy == "park")
+
+        with (
+            log.open("w") as file,
+            subprocess.Popen(command, env=environment, stdout=file, stderr=file) as worker,
+        ):
+            try:
+                eventually(has_finished, PATIENCE_S)
+                worker.terminate()
+                assert worker.wait(PATIENCE_S) == 0
+            finally:
+                worker.kill()
+        return log.read_text("utf-8")
 
     return run
 
@@ -71,14 +84,13 @@ def test_debug_log_has_the_handlers_lines_but_no_secret(consume, source):
     log = consume(source=source)
     assert leaks(log) == set()
     assert OWN_LINE in log
-    assert "1 handled, 0 dropped, 1 parked" in log
 
 
 @pytest.mark.parametrize(
     ("policy", "reader"), [("stop", "polling"), ("stop", "efo:billing"), ("park", "efo:billing")]
 )
 def test_debug_log_has_no_secret_with_any_policy_or_reader(consume, policy, reader):
-    log = consume("--on-failure", policy, "--source", reader)
+    log = consume(policy=policy, reader=reader)
     assert leaks(log) == set()
     assert OWN_LINE in log
 
