@@ -17,6 +17,7 @@ from itertools import groupby, islice
 from typing import Any
 
 from shardlane.clock import Clock, SystemClock
+from shardlane.errors import ParkingError
 from shardlane.parking.dynamodb_store import DynamoDBParkingStore
 from shardlane.parking.stores import ParkedKey
 from shardlane_cli.common.aws import (
@@ -329,7 +330,10 @@ class FactReader:
         """Returns the first parked keys in hash order, which is unrelated to their errors."""
         variables = function["Environment"]["Variables"]
         store = DynamoDBParkingStore(variables["PARKING_TABLE"], client=self.clients("dynamodb"))
-        return tuple(store.keys(variables["PARKING_CONSUMER"], MAX_SAMPLED_KEYS))
+        try:
+            return tuple(store.keys(variables["PARKING_CONSUMER"], MAX_SAMPLED_KEYS))
+        except (KeyError, ValueError) as error:
+            raise ParkingError(f"a key's item is damaged: {error!r}") from error
 
     def _count_backlog(self, mapping: Mapping) -> tuple[int | None, int]:
         """Returns the number of messages at the mapping's on-failure destination, and how many of

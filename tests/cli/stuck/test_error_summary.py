@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import closing
 
 import boto3
 import pytest
@@ -265,3 +266,12 @@ def test_unreadable_sample_leaves_the_rest_of_the_report(operator, error):
     assert rest == re.sub(r"(?s)    error: .*?(?=    mapping )", "", whole) != whole
     assert "parked keys: 1" in rest
     assert reason.startswith("sample of the parking lot: ")
+
+
+def test_damaged_key_item_leaves_the_count(operator):
+    item = {"pk": {"S": "gate#orders"}, "sk": {"S": "0" * 64}}
+    with closing(boto3.client("dynamodb", region_name="eu-west-1")) as client:
+        client.put_item(TableName=TABLE, Item=item)
+    text = " ".join(operator.stuck().split())
+    assert "parked keys: 1" in text
+    assert "not read: sample of the parking lot: a key's item is damaged: KeyError('key')" in text
