@@ -137,7 +137,8 @@ def format_status(stream: str, stats: Stats, records_per_s: float) -> str:
     if stats.held:
         parts.append(pluralize(len(stats.held), "blocked key"))
     if stats.latest is not None and stats.latest.lag_ms > 1000:
-        parts.append(f"slowest {stats.latest.shard_id} at {stats.latest.oldest_sequence_number}")
+        number = stats.latest.oldest_sequence_number
+        parts.append(f"slowest {stats.latest.shard_id}" + (f" at {number}" if number else ""))
     return ", ".join(parts)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -157,6 +158,11 @@ def test_status_line_shows_rate_lag_and_counters() -> None:
         "orders: 752 records/s, 1,500 handled, lag 12 s, 2 shards, 1 dropped, 2 parked, "
         "4 throttles, 1 blocked key, slowest shardId-000000000003 at 42"
     )
+
+
+def test_status_line_omits_an_unknown_position() -> None:
+    throttled = replace(STATS, shards=(shard(0, 12_300.0),))
+    assert format_status("orders", throttled, 0.0).endswith(", slowest shardId-000000000000")
 
 
 class Running:
