@@ -20,10 +20,12 @@ _FAILURE_SUMMARY_PATTERN = re.compile(
     r"(?P<failed>\d+) of \d+ records failed(?:, (?P<parked>\d+) parked)?(?P<remark>[^;]*)"
     r"; the first: (?P<failures>\d{20,} [^\r\n]*)"
 )
-_LISTED_FAILURE_PATTERN = re.compile(r"(?:^|; )(\d{20,}) ([^;]*)")
-_SETTLEMENT_SUFFIX_PATTERN = re.compile(
-    r"; (?:all records are settled|unsettled from (?P<number>\d+))$"
+_LISTED_FAILURE_PATTERN = re.compile(r"(?:^|; )(\d{20,}) (.*?)(?=; \d{20,} |$)")
+_SETTLEMENT_PATTERN = re.compile(
+    r"(?P<failures>.*); (?:all records are settled|unsettled from (?P<number>\d+))(?P<rest>.*)"
 )
+"""Splits a line at the end of its list of failures. ``rest`` is empty unless the logger's format
+keeps its own fields or the tracebacks on that line."""
 _HUNG_CALL_PATTERN = re.compile(r"about to time out; the oldest running call: (\d{20,}) ([^\r\n]*)")
 _AGGREGATE_PATTERN = re.compile(
     r"Aggregate (?P<number>\d{20,}) is first in this delivery, and (?P<finished>\d+) of its "
@@ -74,9 +76,10 @@ def parse_failure_entry(fields: dict[str, Any], message: str) -> FailureEntry | 
     if isinstance(metadata := fields.get("shardlane"), dict):
         return _parse_json_entry(metadata)
     if found := _FAILURE_SUMMARY_PATTERN.search(message):
-        listed = _LISTED_FAILURE_PATTERN.findall(found["failures"])
+        ending = _SETTLEMENT_PATTERN.match(found["failures"])
+        listed = _LISTED_FAILURE_PATTERN.findall((ending or found)["failures"])
         failures = [FailedRecord(number, reason.strip()) for number, reason in listed]
-        if ending := _SETTLEMENT_SUFFIX_PATTERN.search(found["failures"]):
+        if ending and not ending["rest"]:
             return _build_entry(ending["number"], failures)
         return _parse_legacy_text(found, failures)
     if found := _HUNG_CALL_PATTERN.search(message):

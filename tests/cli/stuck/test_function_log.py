@@ -72,7 +72,7 @@ def test_a_text_line_names_record_and_reason(lines: Lines) -> None:
     invoke(lines, times=2)
     (found,) = summarize_log(dated(lines.as_text())).failing
     assert (found.sequence_number, found.invocations, found.attempts) == (sequence(2), 2, None)
-    assert found.reason == "ValueError: a bad amount"
+    assert found.reason == "ValueError: a bad amount; really"
 
 
 def test_parked_record_is_not_reported_as_failing(lines: Lines) -> None:
