@@ -70,7 +70,9 @@ from shardlane_cli.stuck.function_log import (
     FILTER_PATTERN,
     INVOCATION_END_PATTERN,
     Line,
+    LogSource,
     LogSummary,
+    get_log_source,
     summarize_log,
 )
 
@@ -269,12 +271,12 @@ class FactReader:
     def _read_log(
         self, mapping: Mapping, function: Fields[str, Any], read_errors: list[str]
     ) -> LogSummary:
-        now_ms, group = round(self.clock.wall_ms()), _get_log_group(mapping, function)
+        now_ms, source = round(self.clock.wall_ms()), get_log_source(mapping.function, function)
         oldest_ms = now_ms - self.window_s * 1000
         middle_ms = max(oldest_ms, now_ms - RECENT_LOG_WINDOW_MS)
-        newest = self._search_log(group, FILTER_PATTERN, read_errors, startTime=middle_ms)
+        newest = self._search_log(source, FILTER_PATTERN, read_errors, startTime=middle_ms)
         others = self._search_log(
-            group, FILTER_PATTERN, read_errors, startTime=oldest_ms, endTime=middle_ms - 1
+            source, FILTER_PATTERN, read_errors, startTime=oldest_ms, endTime=middle_ms - 1
         )
         try:
             return summarize_log((*newest, *(others if oldest_ms < middle_ms else ())))
@@ -282,13 +284,14 @@ class FactReader:
             return LogSummary()  # A function that never ran has no log group.
 
     def _search_log(
-        self, group: str, pattern: str, read_errors: list[str], **time_range: int
+        self, source: LogSource, pattern: str, read_errors: list[str], **time_range: int
     ) -> Iterator[Line]:
         deadline_s = self.clock.monotonic_s() + MAX_LOG_SEARCH_S
         pages = self.clients("logs").get_paginator("filter_log_events")
-        for page in pages.paginate(logGroupName=group, filterPattern=pattern, **time_range):
+        for page in pages.paginate(logGroupName=source.group, filterPattern=pattern, **time_range):
             for event in page["events"]:
-                yield Line(event["timestamp"], event["message"])
+                if source.includes(event.get("logStreamName", "")):
+                    yield Line(event["timestamp"], event["message"])
             if "nextToken" in page and self.clock.monotonic_s() >= deadline_s:
                 read_errors.append(
                     f"log: the search from {format_time(time_range['startTime'])} stopped after "
@@ -305,8 +308,8 @@ class FactReader:
         would suggest that Lambda had stopped retrying and the mapping had recovered.
         """
         problems: list[str] = []
-        group = _get_log_group(facts.mapping, facts.function)
-        lines = self._search_log(group, INVOCATION_END_PATTERN, problems, startTime=since_ms)
+        source = get_log_source(facts.mapping.function, facts.function)
+        lines = self._search_log(source, INVOCATION_END_PATTERN, problems, startTime=since_ms)
 
         def read() -> tuple[int, ...]:
             try:
@@ -383,11 +386,6 @@ class FactReader:
         return replace(facts, held=tuple(held), standstill=stall, invoked=invoked)
 
 
-def _get_log_group(mapping: Mapping, function: Fields[str, Any]) -> str:
-    name = mapping.function.partition(":")[0]
-    return (function.get("LoggingConfig") or {}).get("LogGroup") or f"/aws/lambda/{name}"
-
-
 # --- writing the findings ---------------------------------------------------------------------
 
 
@@ -431,7 +429,7 @@ def _format_finding(
         for sentence in forecast_outcome(facts, None).next:
             yield _wrap_report_line(sentence, "    next: ")
     yield from (_wrap_report_line(note, "    note: ") for note in finding.notes)
-    for sentence, command in suggest_actions(finding):
+    for sentence, command in suggest_actions(finding, suggests_log=True):
         yield _wrap_report_line(sentence + (":" if command else ""), "    do:   ")
         if command:
             yield format_shell_command([*command.split(), *options], " " * 10)

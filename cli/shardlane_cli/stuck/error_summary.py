@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from shardlane_cli.common.terminal import pluralize
+from shardlane_cli.common.terminal import format_duration, pluralize
 from shardlane_cli.lot.reasons import extract_latest_error
 from shardlane_cli.stuck.diagnosis import Facts, Finding
 from shardlane_cli.stuck.failure_entry import NOT_PARKED_PREFIX
 from shardlane_cli.stuck.function_log import FailureHistory
 
 MAX_BLOCKING_ERRORS = 3
+MAX_LOAD_MESSAGE_CHARACTERS = 300
 
 
 def summarize_errors(finding: Finding) -> Iterator[str]:
@@ -23,9 +24,11 @@ def summarize_errors(finding: Finding) -> Iterator[str]:
     if finding.status.is_blocked:
         if finding.is_in_init_loop:
             yield "invocations time out while Lambda initializes the function"
+            yield from _describe_load_error(finding)
         elif failures := [held.failing for held in facts.held if held.failing]:
             yield from _select_record_errors(failures)
         else:
+            yield from _describe_load_error(finding)
             yield from _describe_logged_errors(facts)
     yield from _describe_parked_error(facts)
 
@@ -39,6 +42,19 @@ def _select_record_errors(failures: list[FailureHistory]) -> list[str]:
         error = reason.partition(". ")[2] if reason.startswith(NOT_PARKED_PREFIX) else reason
         by_type.setdefault(_extract_type(error) or reason.partition(":")[0], reason)
     return list(by_type.values())[:MAX_BLOCKING_ERRORS]
+
+
+def _describe_load_error(finding: Finding) -> Iterator[str]:
+    """Yields the latest error in loading the handler, with its age, because it may be fixed.
+
+    A long message keeps its start and its end, where packages such as numpy name the cause.
+    """
+    if (error := finding.facts.logged.load_error) is None:
+        return
+    message, half = " ".join(error.message.split()), MAX_LOAD_MESSAGE_CHARACTERS // 2
+    if len(message) > MAX_LOAD_MESSAGE_CHARACTERS:
+        message = f"{message[: half - 1]}…{message[-half:]}"
+    yield f"{format_duration(finding.diagnosed_ms - error.at_ms)} ago, {error.kind}: {message}"
 
 
 def _describe_logged_errors(facts: Facts) -> Iterator[str]:

@@ -6,9 +6,11 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable
+from collections.abc import Mapping as Fields
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from shardlane_cli.common.mappings import strip_qualifier
 from shardlane_cli.stuck.failure_entry import (
     NOT_PARKED_PREFIX,
     FailureEntry,
@@ -41,6 +43,16 @@ _ERROR_LINE_PATTERN = re.compile(r"^\[ERROR\]\s+(?:\S+Z\s+\S+\s+)?(?P<kind>[A-Za
 _REPORT_LINE_PATTERN = re.compile(
     r"REPORT RequestId.*\sStatus: (?P<status>\w+)(?:\s+Error Type: (?P<kind>\S+))?"
 )
+_LOAD_ERROR_TYPES = (
+    "Runtime.ImportModuleError",
+    "Runtime.UserCodeSyntaxError",
+    "Runtime.HandlerNotFound",
+    "Runtime.MalformedHandlerName",
+)
+"""The errors that the runtime reports while it loads the handler. Their messages cannot contain a
+payload, because the runtime has no event yet."""
+_TRACEBACK_HEADER_PATTERN = re.compile(r"[\r\n]Traceback \(most recent call last\):")
+_CUSTOM_STREAM_PATTERN = re.compile(r"\d{4}/\d\d/\d\d/(?P<function>[\w-]+)\[[^\]]+\]")
 _TIMEOUT_MESSAGE = "Task timed out after "
 _REQUEST_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -48,6 +60,38 @@ _REQUEST_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 class Line(NamedTuple):
     at_ms: int
     text: str
+
+
+class LogSource(NamedTuple):
+    """A function's part of a log group, which other functions can share."""
+
+    group: str
+    function: str
+    """The function's name, without an alias or version."""
+
+    def includes(self, log_stream: str) -> bool:
+        """Returns whether the log stream can be the function's, because it names no other one.
+
+        In a custom log group, a stream is named ``DATE/FUNCTION[VERSION]ID``. Source: "Configuring
+        CloudWatch log groups" in the Lambda Developer Guide.
+        """
+        found = _CUSTOM_STREAM_PATTERN.match(log_stream)
+        return found is None or found["function"] == self.function
+
+
+def get_log_source(function: str, configuration: Fields[str, Any]) -> LogSource:
+    """Returns where a function logs, given its response to GetFunctionConfiguration."""
+    name = strip_qualifier(function)
+    group = (configuration.get("LoggingConfig") or {}).get("LogGroup")
+    return LogSource(group or f"/aws/lambda/{name}", name)
+
+
+class LoadError(NamedTuple):
+    """An error that kept the runtime from loading the function's handler."""
+
+    at_ms: int
+    kind: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +129,10 @@ class LogSummary:
     errors: tuple[tuple[str, int], ...] = ()
     """The types of the errors that ended invocations, with their counts. Error messages are
     omitted, because they can contain payloads."""
+    last_error_ms: int | None = None
+    """The time of the most recent of these errors."""
+    load_error: LoadError | None = None
+    """The most recent error in loading the handler."""
     init_timeouts_ms: tuple[int, ...] = ()
     """The times at which invocations timed out while Lambda was still initializing the function."""
     early_endings_ms: tuple[int, ...] = ()
@@ -103,6 +151,7 @@ def summarize_log(lines: Iterable[Line]) -> LogSummary:
     timeout_lines: Counter[tuple[str, bool]] = Counter()
     unconfirmed: dict[str, FailureHistory] = {}
     not_started, init_timeouts, early_endings = None, [], []
+    last_error_ms = load_error = None
     for at_ms, text in sorted(lines):
         fields = _parse_json_line(text)
         message = str(fields.get("message", "")) if fields else text
@@ -124,10 +173,15 @@ def summarize_log(lines: Iterable[Line]) -> LogSummary:
             kind != "timeout" or _is_new_timeout(text, timeout_lines)
         ):
             errors[kind] += 1
+            last_error_ms = at_ms
+            if kind in _LOAD_ERROR_TYPES and (cause := _parse_runtime_message(kind, text, fields)):
+                load_error = LoadError(at_ms, kind, cause)
     return LogSummary(
         failing=tuple(sorted(failing.values(), key=lambda record: record.last_ms)),
         not_started=not_started,
         errors=tuple(errors.most_common()),
+        last_error_ms=last_error_ms,
+        load_error=load_error,
         init_timeouts_ms=tuple(init_timeouts),
         early_endings_ms=tuple(early_endings),
     )
@@ -190,6 +244,20 @@ def _parse_error_kind(text: str, fields: dict[str, Any]) -> str | None:
     if status == "timeout":
         return "timeout"
     return str(kind or status) if kind or status in ("error", "failure") else None
+
+
+def _parse_runtime_message(kind: str, text: str, fields: dict[str, Any]) -> str:
+    """Returns the message of the runtime's error of type ``kind``, without its traceback.
+
+    The result is empty for other lines that name the type, such as the invocation's report.
+    """
+    if fields:
+        return str(fields.get("errorMessage") or "")
+    if not text.startswith(prefix := f"[ERROR] {kind}: "):
+        return ""
+    # Cut at the last header, because a package can quote another traceback in its message.
+    headers = [found.start() for found in _TRACEBACK_HEADER_PATTERN.finditer(text)]
+    return text[len(prefix) : max(headers, default=None)]
 
 
 def _find_settled_timeouts(fields: dict[str, Any], message: str) -> list[str]:

@@ -26,6 +26,7 @@ from tests.cli.made import (
     mapping,
     series,
 )
+from tests.cli.stuck.report_text import errors
 from tests.cli.stuck.responding_account import Account
 from tests.cli.stuck.stubbed_account import MAPPING
 from tests.shardlane.parking.lots import TABLE, parked, parked_key
@@ -41,14 +42,6 @@ CAVEAT = "but may not be the current error. Example:"
 
 def report(**fields):
     return format_report([diagnose(facts(**fields), NOW_MS)], NOW_MS, keys=False)
-
-
-def errors(text):
-    """Returns the entries between the status and the mapping's UUID, which must all be errors."""
-    lines = text.partition("\n    mapping ")[0].splitlines()[2:]
-    before, *entries = " ".join(" ".join(lines).split()).split("error: ")
-    assert before == ""
-    return [entry.strip() for entry in entries]
 
 
 def blocked_by(*reasons):
@@ -85,6 +78,11 @@ def test_records_that_were_not_parked_are_grouped_by_their_own_errors():
     prefix = "Not parked: too many keys are failing."
     reasons = [f"{prefix} {each}" for each in ("OSError: a", "OSError: b", "KeyError: 'c'")]
     assert errors(report(held=blocked_by(*reasons))) == [reasons[0], reasons[2]]
+
+
+def test_reasons_without_a_type_are_grouped_by_their_text_before_the_colon():
+    reasons = ["Not dropped: new", "Not dropped: old", "no tariff: new", "no tariff: old"]
+    assert errors(report(held=blocked_by(*reasons))) == ["Not dropped: new", "no tariff: new"]
 
 
 @pytest.mark.parametrize("records", [(), (held(None),)], ids=["not found", "estimated"])
@@ -275,3 +273,13 @@ def test_damaged_key_item_leaves_the_count(operator):
     text = " ".join(operator.stuck().split())
     assert "parked keys: 1" in text
     assert "not read: sample of the parking lot: a key's item is damaged: KeyError('key')" in text
+
+
+def test_key_item_with_an_invalid_number_leaves_the_count(operator):
+    operator.park([BadRecord("no currency")])
+    with closing(boto3.client("dynamodb", region_name="eu-west-1")) as client:
+        (item,) = [each for each in client.scan(TableName=TABLE)["Items"] if "since_ms" in each]
+        client.put_item(TableName=TABLE, Item=item | {"since_ms": {"N": "1.5"}})
+    text = " ".join(operator.stuck().split())
+    assert "parked keys: 1" in text
+    assert "not read: sample of the parking lot: a key's item is damaged: ValueError(" in text
