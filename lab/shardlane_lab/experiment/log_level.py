@@ -30,7 +30,7 @@ def find_log_level_problems(configuration: Mapping[str, Any]) -> Iterator[str]:
         level = _get_powertools_level(configuration.get("Environment", {}).get("Variables", {}))
     if level in _LEVELS_ABOVE_INFO:
         yield (
-            f"{setting} must be INFO or DEBUG for the function to log its samples, "
+            f"{setting} must be INFO for the function to log its samples, "
             f"but the deployed value is {level}"
         )
 

@@ -125,10 +125,10 @@ def test_disabled_mapping_and_missing_load_function_are_reported_together() -> N
     [
         ({"POWERTOOLS_LOG_LEVEL": "DEBUG"}, None, None),
         ({"POWERTOOLS_LOG_LEVEL": "info", "LOG_LEVEL": "ERROR"}, None, None),
-        ({"POWERTOOLS_LOG_LEVEL": "WARNING"}, None, "log_level .* is WARNING"),
+        ({"POWERTOOLS_LOG_LEVEL": "WARNING"}, None, "log_level .* must be INFO for .* is WARNING"),
         ({"POWERTOOLS_LOG_LEVEL": "critical"}, None, "log_level .* is CRITICAL"),
         ({"LOG_LEVEL": "ERROR"}, None, "log_level .* is ERROR"),
-        ({"POWERTOOLS_LOG_LEVEL": "INFO"}, "WARN", "ApplicationLogLevel .* is WARN"),
+        ({"POWERTOOLS_LOG_LEVEL": "INFO"}, "WARN", "ApplicationLogLevel must be INFO for .* WARN"),
         ({"POWERTOOLS_LOG_LEVEL": "WARNING"}, "INFO", None),
     ],
 )
