@@ -7,7 +7,7 @@ permissions: {contents: read}
 jobs:
   test:
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 60
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
