@@ -21,11 +21,8 @@ _FAILURE_SUMMARY_PATTERN = re.compile(
     r"; the first: (?P<failures>\d{20,} [^\r\n]*)"
 )
 _LISTED_FAILURE_PATTERN = re.compile(r"(?:^|; )(\d{20,}) (.*?)(?=; \d{20,} |$)")
-_SETTLEMENT_PATTERN = re.compile(
-    r"(?P<failures>.*); (?:all records are settled|unsettled from (?P<number>\d+))(?P<rest>.*)"
-)
-"""Splits a line at the end of its list of failures. ``rest`` is empty unless the logger's format
-keeps its own fields or the tracebacks on that line."""
+_SETTLEMENT_PATTERN = re.compile(r"; (?:all records are settled|unsettled from (?P<number>\d+))")
+_SETTLEMENT_SUFFIX_PATTERN = re.compile(f"{_SETTLEMENT_PATTERN.pattern}$")
 _HUNG_CALL_PATTERN = re.compile(r"about to time out; the oldest running call: (\d{20,}) ([^\r\n]*)")
 _AGGREGATE_PATTERN = re.compile(
     r"Aggregate (?P<number>\d{20,}) is first in this delivery, and (?P<finished>\d+) of its "
@@ -76,11 +73,14 @@ def parse_failure_entry(fields: dict[str, Any], message: str) -> FailureEntry | 
     if isinstance(metadata := fields.get("shardlane"), dict):
         return _parse_json_entry(metadata)
     if found := _FAILURE_SUMMARY_PATTERN.search(message):
-        ending = _SETTLEMENT_PATTERN.match(found["failures"])
-        listed = _LISTED_FAILURE_PATTERN.findall((ending or found)["failures"])
-        failures = [FailedRecord(number, reason.strip()) for number, reason in listed]
-        if ending and not ending["rest"]:
-            return _build_entry(ending["number"], failures)
+        listed = found["failures"]
+        if ending := _SETTLEMENT_SUFFIX_PATTERN.search(listed):
+            return _build_entry(ending["number"], _parse_list(listed[: ending.start()]))
+        # A logger that escapes newlines keeps the tracebacks and its own fields on this line.
+        failures = [
+            failure._replace(reason=_SETTLEMENT_PATTERN.split(failure.reason)[0])
+            for failure in _parse_list(listed)
+        ]
         return _parse_legacy_text(found, failures)
     if found := _HUNG_CALL_PATTERN.search(message):
         return FailureEntry(FailedRecord(found[1], found[2].strip()))
@@ -91,6 +91,13 @@ def find_unfinished_aggregate(message: str) -> str | None:
     """Returns the sequence number of the aggregate in which the time ran out, for any reason."""
     found = _AGGREGATE_PATTERN.search(message)
     return found["number"] if found else None
+
+
+def _parse_list(text: str) -> list[FailedRecord]:
+    """Parses a text line's list of failures. A reason can contain semicolons, so it ends only where
+    another sequence number follows one."""
+    listed = _LISTED_FAILURE_PATTERN.findall(text)
+    return [FailedRecord(number, reason.strip()) for number, reason in listed]
 
 
 def _parse_json_entry(metadata: dict[str, Any]) -> FailureEntry | None:

@@ -27,7 +27,7 @@ MESSAGES = {
     "SQL": "bad SQL; check the text near 'form orders'",
     "last character": "SELECT 1;",
     "short number": "a; 1234567890123456789 b; c",
-    "settled": "a; all records are settled",
+    "settled": "'a; all records are settled' is 'a'; all records are settled",
     "unsettled": "a; unsettled from 5; b",
 }
 
@@ -78,6 +78,12 @@ def test_line_of_release_0_7_keeps_its_blocking_record(second, blocker, tracebac
     line = f"2 of 9 records failed; the first: {sequence(1)} E: a; b; {sequence(2)} {second}"
     found = parse_failure_entry({}, line + traceback).blocker
     assert (found.sequence_number, found.reason) == (sequence(blocker[0]), blocker[1])
+
+
+def test_message_of_release_0_7_is_not_taken_for_the_end_of_the_list():
+    failures = f"{sequence(1)} E: a; unsettled from 5 b; {sequence(2)} Not parked: c"
+    entry = parse_failure_entry({}, f"2 of 9 records failed; the first: {failures}")
+    assert entry.blocker.sequence_number == sequence(2)
 
 
 def test_reason_omits_the_rest_of_a_line_whose_newlines_are_escaped():
