@@ -4,6 +4,7 @@ import base64
 import copy
 import gzip
 import inspect
+import itertools
 import json
 import pickle
 import shutil
@@ -200,6 +201,71 @@ def test_gunzip_reads_every_member():
     assert record.gunzip() == b"onetwo"
     with pytest.raises(BadRecord, match="more than 3 bytes"):
         record.gunzip(3)
+
+
+@pytest.mark.parametrize(
+    "padding", [b"", b"\n", b"\r\n", b" \t", bytes(4), bytes(20_000) + b"\n"], ids=len
+)
+def test_gunzip_reads_every_stream_after_any_padding(padding):
+    # 9 to 15 select zlib's window sizes, and 31 selects gzip.
+    sizes = [*range(9, 16), 31]
+    for first, second in itertools.product(sizes, sizes):
+        streams = [(b"one", first), (b"", second), (b"two", second), (b"!", first)]
+        data = b"".join(zlib.compress(text, wbits=bits) + padding for text, bits in streams)
+        assert plain(data=data).gunzip() == plain(data=data).gunzip(7) == b"onetwo!"
+        with pytest.raises(BadRecord, match="more than 6 bytes"):
+            plain(data=data).gunzip(6)
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, zlib.compress])
+@pytest.mark.parametrize(
+    "trailer",
+    [b"x^2", bytes.fromhex("78010000"), b"\x1f", b"\n\x1f\x8b", b"END", zlib.compress(b"cut")[:-1]],
+    ids=bytes.hex,
+)
+def test_gunzip_ignores_a_trailer_that_is_not_a_complete_stream(compress, trailer):
+    assert plain(data=compress(b"one") + trailer).gunzip() == b"one"
+    assert plain(data=compress(b"one") + b"\n" + compress(b"two") + trailer).gunzip() == b"onetwo"
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, zlib.compress])
+def test_gunzip_rejects_a_damaged_adjacent_gzip_member(compress):
+    member = gzip.compress(b"last")
+    for start in (compress(b"one"), compress(b"one") + b"\n" + compress(b"two")):
+        with pytest.raises(BadRecord, match="truncated"):
+            plain(data=start + member[:-1]).gunzip()
+        with pytest.raises(BadRecord, match="incorrect data check"):
+            plain(data=start + member[:-8] + bytes(8)).gunzip()
+
+
+@pytest.mark.parametrize("padding", [b"", bytes(100)], ids=len)
+def test_gunzip_passes_zlib_a_linear_amount_of_input(padding, monkeypatch):
+    sizes, create = [], zlib.decompressobj
+
+    class Counting:
+        def __init__(self, wbits):
+            self._stream = create(wbits)
+
+        def __getattr__(self, name):
+            return getattr(self._stream, name)
+
+        def decompress(self, data, limit):
+            sizes.append(len(data))
+            return self._stream.decompress(data, limit)
+
+    def count_input_bytes(streams):
+        sizes.clear()
+        assert plain(data=(zlib.compress(b"a") + padding) * streams).gunzip() == b"a" * streams
+        return sum(sizes)
+
+    monkeypatch.setattr(zlib, "decompressobj", Counting)
+    assert count_input_bytes(16_000) < 2.5 * count_input_bytes(8_000)
+
+
+def test_gunzip_skips_ten_megabytes_of_padding():
+    stream, padding = zlib.compress(b"a"), b"\0\n" * (5 << 20)
+    assert plain(data=stream + padding + stream).gunzip() == b"aa"
+    assert plain(data=stream + padding + b"END").gunzip() == b"a"
 
 
 def test_gunzip_rejects_plain_and_truncated_data():
