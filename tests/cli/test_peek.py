@@ -13,7 +13,7 @@ import pytest
 from shardlane import Record
 from shardlane_cli.common.payloads import describe_payload, format_payload
 from shardlane_cli.common.terminal import format_duration, format_key, format_time, pluralize
-from shardlane_cli.common.text import format_shell_command
+from shardlane_cli.common.text import format_shell_command, printable
 from shardlane_cli.main import main
 from shardlane_cli.peek import describe_record
 from shardlane_cli.redrive.on_failure import parse_messages, read_batch_records
@@ -85,6 +85,30 @@ def test_terminal_control_sequences_in_a_payload_are_escaped() -> None:
     assert format_payload(b"\xff") == "/w=="
     assert format_payload(b'"\\u009b2J"') == '"\\x9b2J"'
     assert format_payload(b"[" * 2000) == "[" * 2000
+
+
+@pytest.mark.parametrize(
+    "number",
+    ["123456789012.345678", "19.90", "1E+3", "1e999", "1e-999", "-0", "9" * 30, "NaN", "-Infinity"],
+)
+def test_peek_shows_numbers_and_repeated_names_as_written(number, monkeypatch, capsys):
+    data = f'{{"total":{number},"total":[{number}]}}'.encode()
+    message = MESSAGE | {"payload": {"Records": [entry(n, "alice", data) for n in range(3)]}}
+    monkeypatch.setattr(sys, "stdin", io.StringIO(json.dumps(message)))
+    assert main(["peek", "--message", "-", "--payload"]) == 0
+    shown = [line[4:] for line in capsys.readouterr().out.splitlines() if line.startswith("  | ")]
+    assert shown[:6] == ["{", f'  "total": {number},', '  "total": [', f"    {number}", "  ]", "}"]
+    assert format_payload(f" {number}\n".encode()) == number
+
+
+@pytest.mark.parametrize("ensure_ascii", [True, False])
+def test_payload_is_indented_and_escaped_as_json_dumps_does(ensure_ascii):
+    texts = ["", "é😀", '"[{,:}] ', "\\", '\\"', "\n\x1b\x9b\u2028/"]
+    value = [{text: [text, [], {}] for text in texts}, [[1, -2.5]], {"a": {"b": None}}, True]
+    expected = printable(json.dumps(value, indent=2, ensure_ascii=False), multiline=True)
+    for layout in ({"separators": (",", ":")}, {"indent": "\t", "separators": (" ,\r", " : ")}):
+        text = json.dumps(value, ensure_ascii=ensure_ascii, **layout).replace("[]", "[ \n]")
+        assert format_payload(text.encode()) == expected
 
 
 def test_a_damaged_entry_is_shown_as_far_as_it_can_be_read() -> None:

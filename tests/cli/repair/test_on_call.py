@@ -47,6 +47,13 @@ def test_records_are_exported_from_the_table(incident, run):
     assert run("parked", "--key", "bob", "--event", status=1).out == ""
 
 
+def test_a_terminal_shows_numbers_and_repeated_names_as_parked(function, run, monkeypatch):
+    function.deliver("alice", b'{"cent":19.90,"cent":123456789012.345678}')
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    shown = run("parked", *KEY, "--payload").out
+    assert shown == '{\n  "cent": 19.90,\n  "cent": 123456789012.345678\n}\n'
+
+
 def test_a_large_binary_payload_is_exported_exactly(function, capsysbinary):
     payload = bytes(range(256)) * 2000
     function.deliver("alice", payload)
