@@ -1,0 +1,43 @@
+"""A sandbox's log names the handler's module if that module is missing."""
+
+import pytest
+
+from shardlane_lab.aws.sandbox import FunctionConfig
+from shardlane_lab.aws.visible_packages import hide_undeployed_packages
+from tests.support.binaries import write_files
+
+
+def read_hints(sandboxed, handler, hides_packages=True, **options):
+    sandboxed.options |= {"handler": handler, **options}
+    if hides_packages:
+        config = FunctionConfig(name="orders", handler=handler, code_folder=sandboxed.folder)
+        sandboxed.options["visible_packages"] = hide_undeployed_packages(config).visible_packages
+    (result,) = sandboxed.invoke({})
+    assert result.error["errorType"] == "Runtime.ImportModuleError"
+    return [line for line in sandboxed.lines if line.startswith("hint: ")]
+
+
+@pytest.mark.parametrize(
+    ("handler", "file", "options"),
+    [
+        ("handler.lambda_handler", "handler.py", {}),
+        ("handler.lambda_handler", "handler.py", {"hides_packages": False}),
+        ("handler.handle", "handler.py", {"environment": {"AWS_LAMBDA_LOG_FORMAT": "JSON"}}),
+        ("src/app.handle", "src/app.py", {}),
+        ("orders.main.handle", "orders/main.py", {}),
+        ("missing.main.handle", "missing/main.py", {}),
+    ],
+)
+def test_hint_names_the_missing_handler_module(sandboxed, handler, file, options):
+    write_files(sandboxed.folder, {"app.py": b"", "orders/__init__.py": b""})
+    (hint,) = read_hints(sandboxed, handler, **options)
+    assert f"The handler is {handler}," in hint
+    assert f"the file {file} " in hint
+    assert "package" not in hint
+
+
+@pytest.mark.parametrize("missing", ["billing", "billing_app_models"])
+def test_hint_for_a_missing_import_of_the_handler_advises_a_package(sandboxed, missing):
+    sandboxed.write(f"import {missing}", "billing_app.py")
+    (hint,) = read_hints(sandboxed, "billing_app.handle")
+    assert "Add a missing package" in hint
