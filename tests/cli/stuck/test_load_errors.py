@@ -1,9 +1,11 @@
 """``stuck`` names the cause, or prints the log, if a function fails before it reads a record."""
 
+import json
 import os
 import re
 import subprocess
 import sys
+import time
 from dataclasses import replace
 
 import pytest
@@ -37,6 +39,7 @@ import numpy
 IMPORT = "Runtime.ImportModuleError"
 MISSING = f"[ERROR] {IMPORT}: No module named 'x'\rTraceback (most recent call last):\n"
 CRASH = f"REPORT RequestId: {REQUEST}\tStatus: error\tError Type: Runtime.ExitError"
+RETRY_LIMIT = "--maximum-retry-attempts"
 READ_LOG = "Read the latest errors in the function's log (requires AWS CLI version 2): aws logs"
 
 
@@ -199,6 +202,20 @@ def test_first_command_prints_the_log_from_five_minutes_before_the_error(line, r
     assert "roll" not in text.lower()
 
 
+@pytest.mark.skipif(not hasattr(time, "tzset"), reason="the platform cannot change its time zone")
+@pytest.mark.parametrize("zone", ["PST8", "IST-5:30"])
+def test_log_command_starts_at_the_same_time_in_every_time_zone(zone, monkeypatch):
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            assert time.timezone != 0
+            text = report(log((30, MISSING)))
+    finally:
+        time.tzset()
+    assert advice(text)[0].endswith("--since 2026-05-28T20:20:30Z")
+
+
 @pytest.mark.parametrize(
     ("function", "group"),
     [({}, "/aws/lambda/billing"), ({"LoggingConfig": {"LogGroup": "#team"}}, "'#team'")],
@@ -249,5 +266,39 @@ def test_log_without_errors_is_not_suggested():
 
 
 def test_json_report_has_neither_the_message_nor_the_command():
-    without = as_json(stalled(LogSummary(errors=((IMPORT, 1),))), keys=False)
-    assert as_json(stalled(log((30, MISSING))), keys=False) == without
+    without = as_json(stalled(LogSummary(errors=(("KeyError", 1),))), keys=False)
+    (limit,) = (each for each in without["advice"] if RETRY_LIMIT in each)
+    without["advice"].remove(limit)
+    found = as_json(stalled(log((30, MISSING))), keys=False)
+    assert json.dumps(found).replace(IMPORT, "KeyError") == json.dumps(without)
+
+
+# --- the retry limit --------------------------------------------------------------------------
+
+
+def offers_retry_limit(logged, **fields):
+    """Returns whether the text report and the JSON report each offer it."""
+    as_data = as_json(stalled(logged, **fields), keys=False)
+    return RETRY_LIMIT in report(logged, **fields), RETRY_LIMIT in json.dumps(as_data)
+
+
+@pytest.mark.parametrize("policy", ["stop", "drop"])
+@pytest.mark.parametrize("records", [(), (held(None),)], ids=["not found", "estimated"])
+@pytest.mark.parametrize(
+    ("line", "is_offered"),
+    [
+        (MISSING, False),
+        ("[ERROR] Runtime.HandlerNotFound: Handler 'main' missing on module 'billing'", False),
+        (platform(status="error", errorType=IMPORT), False),
+        (CRASH, True),
+    ],
+    ids=["import", "handler", "only the type", "crash"],
+)
+def test_retry_limit_is_not_offered_with_a_load_error(line, is_offered, records, policy):
+    function = {"Environment": {"Variables": {"FAILURE_POLICY": policy}}}
+    offered = offers_retry_limit(log((30, line)), held=records, function=function)
+    assert offered == (is_offered, is_offered)
+
+
+def test_retry_limit_is_offered_for_a_named_record_after_a_load_error():
+    assert offers_retry_limit(log((3_000, MISSING)), held=(held(),)) == (True, True)

@@ -42,8 +42,8 @@ def read_facts():
         "GetRecords": {"Records": [record | {"Data": b""}]},
     }
 
-    def read(lines, qualifier="", source=STREAM_ARN):
-        function = MAPPING["FunctionArn"] + qualifier
+    def read(lines, suffix="", source=STREAM_ARN):
+        function = MAPPING["FunctionArn"] + suffix
         account.mappings = [MAPPING | {"FunctionArn": function, "EventSourceArn": source}]
         events = [
             {"timestamp": NOW_MS - 1_000 * age_s, "logStreamName": stream, "message": text}
@@ -71,6 +71,15 @@ def test_line_is_skipped_only_if_its_stream_names_another_function(
     reasons = [held.failing.reason for held in found.held if held.failing]
     assert reasons == (["OSError: x"] if stream in KEPT else [])
     assert list(dict(found.logged.errors)) == (["KeyError"] if stream in KEPT else [])
+
+
+@pytest.mark.parametrize(
+    "writer", ["billing-efo", "billing", "efo", "billing_efo", "billing-standard", "billing-efo-2"]
+)
+def test_function_with_a_hyphen_in_its_name_keeps_only_its_own_lines(read_facts, writer):
+    found = read_facts([(5, f"2026/05/28/{writer}[$LATEST]{ID}", "[ERROR] KeyError: 1")], "-efo")
+    assert found.mapping.function == "billing-efo"
+    assert list(dict(found.logged.errors)) == (["KeyError"] if writer == "billing-efo" else [])
 
 
 def test_invocations_of_another_function_do_not_suggest_a_recovery(read_facts):
