@@ -39,6 +39,13 @@ def bill(record):
 def handler(event, context):
     return process_partial_response(event, bill, processor, context)
 """
+COPY_CONFIG = """
+import boto3
+from aws_lambda_powertools import Logger
+from aws_lambda_powertools.logging.utils import copy_config_to_registered_loggers
+
+copy_config_to_registered_loggers(Logger())
+"""
 LEVELS = {
     level: {"AWS_LAMBDA_LOG_FORMAT": "JSON", "AWS_LAMBDA_LOG_LEVEL": level}
     for level in ("DEBUG", "TRACE")
@@ -89,6 +96,16 @@ def test_manuals_levels_keep_the_handlers_debug_lines_but_no_secret(park, level)
     log = park(LEVELS[level], named("sdk-log-level").text)
     assert leaks(log) == set()
     assert "the password has 23 characters" in log
+
+
+def test_manuals_levels_hold_after_powertools_has_copied_its_configuration(park):
+    log = park(LEVELS["DEBUG"], COPY_CONFIG + named("sdk-log-level").text)
+    assert leaks(log) == set()
+    assert "the password has 23 characters" in log
+
+
+def test_copying_powertools_configuration_resets_the_manuals_levels(park):
+    assert leaks(park(LEVELS["DEBUG"], named("sdk-log-level").text + COPY_CONFIG)) == set(SECRETS)
 
 
 def test_apps_log_level_logs_no_secret(park):
