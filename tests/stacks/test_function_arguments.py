@@ -8,9 +8,8 @@ from aws_cdk import App, RemovalPolicy, Size, Stack, aws_ec2, aws_iam, aws_lambd
 
 from stacks.constructs.function import ConsumerFunction
 from stacks.functions import FunctionNames, add_function
-from stacks.shared import SharedResources
-from stacks.stage import select_stage
-from stacks.synth import NO_BUNDLING, ROOT
+from stacks.synth import ROOT
+from tests.stacks.bare_app import shared_resources
 from tests.stacks.cloud_assembly import CloudAssembly
 from tests.stacks.construct_helpers import new_function
 
@@ -19,12 +18,6 @@ SET_BY_THE_CONSTRUCT = [
     *("runtime", "memory_size", "timeout", "function_name", "reserved_concurrent_executions"),
     *("log_group", "log_retention", "log_removal_policy"),
 ]
-
-
-def shared_resources(folder):
-    context = {"stage": "dev", "stages": {"dev": {"removal": "destroy"}}} | NO_BUNDLING
-    app = App(context=context, outdir=str(folder))
-    return SharedResources(Stack(app, "app"), select_stage(app, ROOT))
 
 
 def add(shared, name, **options):

@@ -23,6 +23,8 @@ RUNTIME_PACKAGES = frozenset(
     }
 )
 """The AWS SDK and the runtime interface client, with their dependencies."""
+HANDLER_ORIGIN = "the handler setting"
+"""The origin that ``missing_imports`` gives if the handler's own module or package is missing."""
 
 
 def missing_imports(function: FunctionConfig) -> dict[str, str]:
@@ -31,7 +33,7 @@ def missing_imports(function: FunctionConfig) -> dict[str, str]:
     vendored_files = _list_installed_files(function.code_folder)
     missing: dict[str, str] = {}
     seen: set[str] = set()
-    pending = [(function.handler.rpartition(".")[0].replace("/", "."), "the handler setting")]
+    pending = [(function.handler.rpartition(".")[0].replace("/", "."), HANDLER_ORIGIN)]
     while pending:
         module, origin = pending.pop()
         package = module.partition(".")[0]

@@ -1,9 +1,11 @@
-"""A sandbox's log names the handler's module if that module is missing."""
+"""The lab names the handler's module if that module is missing, and advises no package."""
 
 import pytest
 
 from shardlane_lab.aws.sandbox import FunctionConfig
 from shardlane_lab.aws.visible_packages import hide_undeployed_packages
+from shardlane_lab.cli.main import main
+from tests.lab.aws.synthesized_app import SynthesizedApp, function
 from tests.support.binaries import write_files
 
 
@@ -41,3 +43,14 @@ def test_hint_for_a_missing_import_of_the_handler_advises_a_package(sandboxed, m
     sandboxed.write(f"import {missing}", "billing_app.py")
     (hint,) = read_hints(sandboxed, "billing_app.handle")
     assert "Add a missing package" in hint
+
+
+def test_no_message_of_invoke_advises_a_package_for_a_misnamed_file(tmp_path, capsys):
+    misnamed = function("f", Handler="handler.lambda_handler", Timeout=60)
+    SynthesizedApp(tmp_path).stack("S", {"F": misnamed}, assets=("code",))
+    write_files(tmp_path, {"asset.code/lambda_function.py": b"", "event": b"{}"})
+    assert main(["invoke", "f", str(tmp_path / "event"), "--assembly", str(tmp_path)]) == 1
+    err = capsys.readouterr().err
+    assert "Rename the handler's file, or correct the setting handler.lambda_handler." in err
+    assert "its module handler was not found" in err
+    assert "package" not in err
