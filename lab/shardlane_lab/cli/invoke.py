@@ -139,11 +139,19 @@ def execute_invoke(given: argparse.Namespace) -> int:
 async def _invoke_function(
     template: Template, event_at: Callable[[float], dict[str, Any]], setup: SetupScript | None
 ) -> InvokeResult:
+    """Invokes the template's only function. The result has the whole log, which starts with the
+    function's initialization."""
     from shardlane_lab.aws.stack import LocalStack, StackOptions
 
-    async with LocalStack(template, StackOptions(setup=setup)) as stack:
+    lines: list[str] = []
+    options = StackOptions(setup=setup)
+    async with LocalStack(template, options, on_log=lambda _, line: lines.append(line)) as stack:
         (function,) = stack.functions.values()
-        return await function.invoke(event_at(time.time() * 1000))
+        init_count = len(lines)
+        result = await function.invoke(event_at(time.time() * 1000))
+    # If the initialization failed, the invocation has repeated it, so omit the first attempt.
+    is_repeated = lines[init_count].startswith("INIT_START")
+    return replace(result, log_lines=tuple(lines[init_count:] if is_repeated else lines))
 
 
 def _warn_about_milliseconds(event: dict[str, Any]) -> None:
