@@ -300,5 +300,41 @@ def test_retry_limit_is_not_offered_with_a_load_error(line, is_offered, records,
     assert offered == (is_offered, is_offered)
 
 
-def test_retry_limit_is_offered_for_a_named_record_after_a_load_error():
-    assert offers_retry_limit(log((3_000, MISSING)), held=(held(),)) == (True, True)
+def init_report(is_json, phase, status, kind=None):
+    if is_json:
+        return platform("initReport", phase=phase, status=status, errorType=kind)
+    ending = f"\tError Type: {kind}" if kind else ""
+    return f"INIT_REPORT Init Duration: 190.52 ms\tPhase: {phase}\tStatus: {status}{ending}\n"
+
+
+@pytest.mark.parametrize("phase", ["init", "invoke"])
+def test_retry_limit_is_not_offered_if_the_handlers_module_raises(load, phase):
+    events = load("import os\nos.environ['SECRET_NAME']")
+    events.append(init_report(events[0].startswith("{"), phase, "error", "Runtime.Unknown"))
+    logged = log(*((7, event) for event in events))
+    assert offers_retry_limit(logged) == (False, False)
+    assert errors(report(logged)) == ["in the last 60 min, the function logged KeyError (1)"]
+    assert advice(report(logged))[0].startswith(READ_LOG)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_offered"),
+    [
+        (init_report(True, "init", "failure", "Runtime.ExitError"), False),
+        (init_report(True, "init", "success"), True),
+        (init_report(True, "init", "error", "Sandbox.Timedout"), True),
+        (init_report(False, "init", "error", "Sandbox.Timedout"), True),
+        (init_report(False, "init", "timeout"), True),
+        (f"[ERROR] ValueError: {init_report(False, 'init', 'error')}", True),
+    ],
+    ids=["failure", "success", "slow in JSON", "slow", "timeout", "quoted"],
+)
+def test_only_a_failed_initialization_withholds_the_retry_limit(line, is_offered):
+    assert offers_retry_limit(log((40, line), (30, CRASH))) == (is_offered, is_offered)
+
+
+@pytest.mark.parametrize(
+    "line", [MISSING, init_report(False, "invoke", "error")], ids=["import", "initialization"]
+)
+def test_retry_limit_is_offered_for_a_named_record_after_a_load_error(line):
+    assert offers_retry_limit(log((3_000, line)), held=(held(),)) == (True, True)
