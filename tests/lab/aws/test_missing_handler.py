@@ -1,4 +1,4 @@
-"""The lab names the handler's module if that module is missing, and advises no package."""
+"""The lab names the handler's module if that module is missing, and says how to supply it."""
 
 import pytest
 
@@ -45,12 +45,26 @@ def test_hint_for_a_missing_import_of_the_handler_advises_a_package(sandboxed, m
     assert "Add a missing package" in hint
 
 
-def test_no_message_of_invoke_advises_a_package_for_a_misnamed_file(tmp_path, capsys):
-    misnamed = function("f", Handler="handler.lambda_handler", Timeout=60)
-    SynthesizedApp(tmp_path).stack("S", {"F": misnamed}, assets=("code",))
-    write_files(tmp_path, {"asset.code/lambda_function.py": b"", "event": b"{}"})
-    assert main(["invoke", "f", str(tmp_path / "event"), "--assembly", str(tmp_path)]) == 1
+@pytest.mark.parametrize(
+    ("module", "remedy"),
+    [("handler", "handler.py"), ("vendor_agent.wrapper", "vendor_agent/wrapper.py")],
+    ids=["misnamed file", "wrapper's package"],
+)
+def test_invoke_advises_renaming_the_file_and_then_adding_a_package(
+    tmp_path, capsys, module, remedy
+):
+    handler, code = f"{module}.lambda_handler", b"def lambda_handler(event, context): pass"
+    resources = {"F": function("f", Handler=handler, Timeout=60)}
+    SynthesizedApp(tmp_path).stack("S", resources, assets=("code",))
+    write_files(tmp_path, {"asset.code/lambda_function.py": code, "event": b"{}"})
+    command = ["invoke", "f", str(tmp_path / "event"), "--assembly", str(tmp_path)]
+    assert main(command) == 1
     err = capsys.readouterr().err
-    assert "Rename the handler's file, or correct the setting handler.lambda_handler." in err
-    assert "its module handler was not found" in err
-    assert "package" not in err
+    assert (
+        f"Rename the handler's file, or correct the setting {handler}. If a package provides the "
+        "handler, add it to the function's code or to a layer."
+    ) in err
+    assert f"its module {module} was not found" in err
+    write_files(tmp_path / "asset.code", {remedy: code})
+    assert main(command) == 0
+    assert "warning" not in capsys.readouterr().err
