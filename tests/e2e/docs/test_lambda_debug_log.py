@@ -50,6 +50,7 @@ LEVELS = {
     level: {"AWS_LAMBDA_LOG_FORMAT": "JSON", "AWS_LAMBDA_LOG_LEVEL": level}
     for level in ("DEBUG", "TRACE")
 }
+APP_LEVEL = {"POWERTOOLS_LOG_LEVEL": "DEBUG"}
 
 
 @pytest.fixture(scope="module")
@@ -108,5 +109,13 @@ def test_copying_powertools_configuration_resets_the_manuals_levels(park):
     assert leaks(park(LEVELS["DEBUG"], named("sdk-log-level").text + COPY_CONFIG)) == set(SECRETS)
 
 
-def test_apps_log_level_logs_no_secret(park):
-    assert leaks(park({"POWERTOOLS_LOG_LEVEL": "DEBUG"})) == set()
+def test_apps_log_level_alone_logs_no_secret(park):
+    assert leaks(park(APP_LEVEL)) == set()
+
+
+def test_apps_log_level_logs_secrets_once_powertools_has_copied_it(park):
+    assert leaks(park(APP_LEVEL, COPY_CONFIG)) == set(SECRETS)
+
+
+def test_manuals_levels_also_limit_the_copied_log_level(park):
+    assert leaks(park(APP_LEVEL, COPY_CONFIG + named("sdk-log-level").text)) == set()
