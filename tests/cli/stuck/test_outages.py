@@ -61,6 +61,14 @@ def dropped(number, reason=ERROR):
     return failed(number, reason, is_settled=True)
 
 
+def refused_behind(first, number):
+    """Returns the entry for a batch in which a refused record follows the first unsettled one."""
+    found = failed(first, ERROR)
+    found["message"] = found["message"].replace(ERROR, f"{ERROR}; {sequence(number)} {REFUSAL}")
+    found["shardlane"]["failures"] += refused(number)["shardlane"]["failures"]
+    return found
+
+
 def hung(number):
     call = f"{sequence(number)} {HANG}"
     return {"message": f"The invocation is about to time out; the oldest running call: {call}"}
@@ -111,6 +119,7 @@ OUTAGES = {
     "long invocation": ([(60, refused(1)), (40, parked(1)), (20, refused(2))], REFUSAL, [2]),
     "just parked": ([(55, refused(1)), (30, refused(1)), (5, parked(1))], REFUSAL, []),
     "first refusal": ([(25, refused(1))], REFUSAL, [1]),
+    "refusal of a later record": ([(25, refused_behind(1, 2))], REFUSAL, []),
     "shards fail together": ([(25, refused(1)), (25, refused(101))], REFUSAL, [101]),
     "one shard has parked": (
         [(45, refused(101)), (30, refused(1)), (20, parked(101))],
@@ -216,6 +225,10 @@ RECOVERIES = {
     "other shards": [(40, failed(101, "KeyError")), (30, failed(201, ERROR)), (20, hung(1))],
     "redrive's timeout": [(20, hung(1)), (9, REDRIVE), (8, TIMEOUT)],
     "one parked": [(65, hung(1)), (35, hung(1)), (33, parked(1, HANG))],
+    "one parked after a bulk call": [
+        (98, hung(1)),
+        *((63, hung(2)), (33, hung(2)), (30, parked(2, HANG))),
+    ],
     "one fixed": [(60, failed(1, ERROR)), (50, failed(1, ERROR))],
     "quoted refusal": [(20, failed(1, f"ValueError: {REFUSAL}"))],
 }
