@@ -1,6 +1,7 @@
 """``stuck`` does not mistake an outage whose calls time out for a recovery."""
 
 import json
+import logging
 from dataclasses import replace
 
 import pytest
@@ -23,7 +24,7 @@ from tests.cli.made import (
     mapping,
     series,
 )
-from tests.cli.stuck.log_lines import REQUEST
+from tests.cli.stuck.log_lines import REQUEST, Lines
 from tests.cli.stuck.report_text import advice, errors
 from tests.support.entries import Context, entry, sequence
 from tests.support.stepped_clock import SteppedClock
@@ -273,6 +274,12 @@ def test_dependency_precedes_the_record_if_too_many_keys_fail(read, policy, sour
     assert outage["advice"] == [restore, peek, *others]
 
 
+def test_dependency_precedes_a_refused_record_whose_retries_are_minutes_apart(read):
+    found = data(read((340, refused(1)), (100, refused(1))))
+    assert found["status"] == "blocked"
+    assert found["advice"][0].startswith(RESTORE)
+
+
 def test_dependency_precedes_an_estimated_record_too(read):
     known = read((5, refused(2)), held=(held(None),), ages=STALLED[:-3])
     first, second, *_ = data(known)["advice"]
@@ -281,19 +288,16 @@ def test_dependency_precedes_an_estimated_record_too(read):
 
 
 def test_processors_own_refusal_is_recognized():
-    class Logger:
-        def warning(self, message, *args, extra=None):
-            lines.append(Line(NOW_MS - 20_000, message % args))
-
     def time_out(record):
         raise TimeoutError("timed out")
 
-    lines = []
+    logger, lines = logging.Logger("function"), Lines()
+    logger.addHandler(lines)
     policy = FailurePolicy.park(ParkingLot(consumer="a", store=MemoryParkingStore()), attempts=1)
-    processor = KeyedBatchProcessor(on_failure=policy, logger=Logger(), clock=SteppedClock())
+    processor = KeyedBatchProcessor(on_failure=policy, logger=logger, clock=SteppedClock())
     event = {"Records": [entry(number, f"key-{number}") for number in range(1, 100)]}
     process_partial_response(event, time_out, processor, Context(30_000))
-    logged = summarize_log(lines)
+    logged = summarize_log(Line(NOW_MS - 20_000, each) for each in lines.as_text())
     known = facts(logged=logged, held=(held(*logged.failing),))
     assert data(known)["status"] == "looks blocked"
     assert errors(text(known)) == [REFUSAL]

@@ -25,8 +25,8 @@ AT_IMPORT = r"at import \x1b[2J"
 def invoke(tmp_path, capsys):
     """Returns the exit code, the response and the lines of standard error."""
 
-    def run(at_import="", in_handler="", **variables):
-        resources = {"F": function("f", Timeout=60, Environment={"Variables": variables})}
+    def run(at_import="", in_handler=""):
+        resources = {"F": function("f", Timeout=60)}
         SynthesizedApp(tmp_path).stack("S", resources, assets=("code",))
         source = HANDLER.format(at_import=at_import, in_handler=in_handler)
         write_files(tmp_path, {"asset.code/app.py": source.encode(), "event": b"{}"})
