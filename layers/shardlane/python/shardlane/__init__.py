@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from shardlane.record import PARTITION_KEY_HEADER as PARTITION_KEY_HEADER
     from shardlane.record import Record as Record
 
-__version__ = "0.23.6"
+__version__ = "0.23.7"
 """The version of this library, which is also the version of the ``shardlane_lab`` package."""
 
 # Each module is imported when one of its names is first used. As a result, a Lambda function loads
