@@ -196,6 +196,7 @@ class BatchWorker:
         error = await self.attempt(call)
         if error is not None:
             failures.log.report_aborted_transaction(error)
+            began_s = min(began_s, batch.failing_since_s)
         solo_call = self._report_to_outage_search(batch, call, error)
         if error is None:
             batch.waits, batch.sink_works, self._next_blocked_retry_s = 0, True, -inf
@@ -207,7 +208,7 @@ class BatchWorker:
         elif self.channel.stopped or self.slot.timed_out:
             self.channel.stop()
         elif result := build_partial_result(error, [delivery.order_key for delivery in call]):
-            await failures.finish_partial_failure(call, result)
+            await failures.finish_partial_failure(call, result, began_s=began_s)
             batch.calls.appendleft([call[index] for index in result.waiting])
             is_down = all(map(failures.policies.is_outage, result.failed.values()))
             self._rejected_calls = self._rejected_calls + 1 if is_down and not result.handled else 0
@@ -231,7 +232,7 @@ class BatchWorker:
                 batch.sink_works = False
                 self._next_blocked_retry_s = self._clock_s() + _POSTPONED_RECORD_RETRY_INTERVAL_S
                 self._delay_next_call(error)
-            await failures.finish(call[0], error)
+            await failures.finish(call[0], error, began_s=began_s)
         else:
             leased = (delivery for delivery in call if not delivery.shard.is_redrive)
             if late := next((delivery for delivery in leased if delivery.shard.closed), None):

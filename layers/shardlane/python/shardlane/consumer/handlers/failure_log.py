@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from shardlane.consumer.channel.progress import Delivery
+from shardlane.consumer.handlers.retry_warning import RetryWarning
 from shardlane.consumer.stats import Counters, Held
 from shardlane.handling.transactions import AbortedTransactionLog, is_aborted_transaction
 from shardlane.policy import Action, Outcome, Policies, Verdict
@@ -30,6 +31,7 @@ class FailureLog:
         self._tracebacks = TracebackLimiter()
         self._next_warning_s: dict[str, float] = {}
         self._transactions = AbortedTransactionLog(_log)
+        self.retry_warning = RetryWarning(policies, clock_s)
 
     @property
     def held(self) -> list[Held]:
@@ -40,6 +42,7 @@ class FailureLog:
         self._held = {
             delivery: held for delivery, held in self._held.items() if not delivery.is_finished
         }
+        self.retry_warning.forget_finished()
 
     def report_verdict(self, delivery: Delivery, error: Exception, verdict: Verdict) -> None:
         """Log and count the failure policy's verdict on a record's failed attempt."""
@@ -55,6 +58,7 @@ class FailureLog:
             self._counters.retries += 1
         elif self._track_blocking_record(delivery, delivery.failures, verdict.reason):
             outcome = f"failed after {attempts} and blocks its key until it succeeds"
+            self.retry_warning.report_blocking(delivery)
         if outcome:
             details = self._format_details(verdict.reason, error, delivery.first_error)
             _log.log(level, "%s %s: %s", str(delivery), outcome, details)

@@ -156,14 +156,23 @@ class WorkerFailures:
             case Postpone(wait_ms):
                 self.postpone(delivery, wait_ms)
             case Fail(error):
-                await self._handle_failure(delivery, error)
+                await self._handle_failure(delivery, error, began_s=self._loop.time())
 
     # --- after the handler ------------------------------------------------------------------
 
     async def finish(
-        self, delivery: Delivery, error: Exception | None, due_s: _RetryTimes | None = None
+        self,
+        delivery: Delivery,
+        error: Exception | None,
+        due_s: _RetryTimes | None = None,
+        *,
+        began_s: float | None = None,
     ) -> None:
-        """Settle a record whose handler returned, or apply the policy for its ``error``."""
+        """Settle a record whose handler returned, or apply the policy for its ``error``.
+
+        For a bulk handler, ``began_s`` is the time at which its failed calls began. The record's
+        own start time is too early, because it includes the wait for the batch.
+        """
         if error is not None:
             self.log.report_aborted_transaction(error)
         if error is not None and delivery.shard.is_redrive:
@@ -174,7 +183,7 @@ class WorkerFailures:
         if error is None:
             self._settle_handled([delivery])
         else:
-            await self._handle_failure(delivery, error, due_s=due_s)
+            await self._handle_failure(delivery, error, due_s=due_s, began_s=began_s)
 
     async def finish_successful_call(self, call: Sequence[Delivery]) -> None:
         """Settle the records of a successful bulk call."""
@@ -185,7 +194,9 @@ class WorkerFailures:
         else:
             self._settle_handled(call)
 
-    async def finish_partial_failure(self, call: Sequence[Delivery], result: PartialResult) -> None:
+    async def finish_partial_failure(
+        self, call: Sequence[Delivery], result: PartialResult, *, began_s: float | None = None
+    ) -> None:
         """Settle a bulk call's accepted records, and apply the failure policy to rejected ones."""
         if result.has_overtaken:
             self.log.warn(OVERTAKEN_WARNING)
@@ -202,7 +213,7 @@ class WorkerFailures:
                 self._release_left_behind(failed)
             del failed[delivery]
             if not delivery.is_finished:
-                await self.finish(delivery, error, due_s)
+                await self.finish(delivery, error, due_s, began_s=began_s)
             else:
                 await self.screening.end_call(delivery)
 
@@ -243,6 +254,7 @@ class WorkerFailures:
         error: Exception,
         *,
         due_s: _RetryTimes | None = None,
+        began_s: float | None = None,
     ) -> None:
         delivery.failures += 1
         self._counters.failures += 1
@@ -267,8 +279,13 @@ class WorkerFailures:
             self._on_table_error(delivery, unavailable)
         else:
             self._apply_verdict(delivery, error, verdict, {} if due_s is None else due_s)
-        if delivery.first_error is None and not delivery.is_finished:
+        if delivery.is_finished:
+            return
+        if delivery.first_error is None:
             delivery.first_error = self.policies.to_text(error)
+        self.log.retry_warning.report_failure(
+            delivery, error, delivery.started_s if began_s is None else began_s
+        )
 
     def _grant_extra_attempt(self, delivery: Delivery, error: Exception) -> Verdict | None:
         """Return a retry verdict if the record gets an attempt beyond the policy's limit, or None.
