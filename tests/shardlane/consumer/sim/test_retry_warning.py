@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from shardlane import FailurePolicy, ParkingLot, PartialFailure
+from shardlane import FailurePolicy, Park, ParkingLot, PartialFailure
 from shardlane.consumer import Position, Source, by_key, workers
 from shardlane.errors import StoreUnavailable
 from shardlane.parking.stores import MemoryParkingStore
@@ -173,6 +173,15 @@ def test_long_backoff_delays_the_warning_only_until_the_next_failure(start, dela
     assert worker.first_warning_after_s(TIMEOUT) == pytest.approx(after_s, abs=0.1)
 
 
+def test_recent_failure_of_another_record_does_not_delay_the_warning(start):
+    worker = start(outage(0), on_failure=FailurePolicy.stop(9, FixedBackoff(7.8)))
+    worker.feed(1, "order")
+    worker.trial.run(6.2)
+    worker.feed(1, "order")
+    worker.trial.run(10)
+    assert worker.first_warning_after_s(TIMEOUT) == pytest.approx(7.8, abs=0.1)
+
+
 def test_bulk_call_that_is_split_is_logged_when_one_record_fails_alone(start):
     worker = start(lambda key: (5, KeyError("amount")), "bulk", batches={"size": 16})
     worker.feed(1, *["order"] * 16)
@@ -194,6 +203,39 @@ def test_timeouts_are_logged_beside_other_records(start, form, others):
     worker = start(by_kind, form)
     worker.feed(20, *others.split(), *["tenant"] * 2)
     assert worker.first_warning_after_s(TIMEOUT) <= 15
+
+
+def test_slow_call_that_rejects_bad_records_first_is_logged_with_its_timeout(start):
+    worker = start(lambda key: (9, by_kind(key)[1]), "partial failure")
+    worker.feed(10, "bad", "tenant")
+    assert worker.find(WARNING, TIMEOUT, "Traceback") == worker.lines[:1] != []
+
+
+@pytest.mark.parametrize("form", ["one worker", "partial failure"])
+@pytest.mark.parametrize("message", ["unknown currency", "unknown currency in {key}"])
+def test_bad_records_do_not_hide_an_error_of_the_same_class(start, form, message):
+    def write(key):
+        if key.startswith("bad"):
+            return 0, RuntimeError(message.format(key=key))
+        return 5, RuntimeError("the database is down")
+
+    worker = start(write, form)
+    worker.feed(45, "bad", "tenant")
+    assert worker.find(WARNING, "the database is down")
+
+
+def test_bad_records_do_not_hide_an_error_that_other_code_raises(start):
+    def write(key):
+        try:
+            if key.startswith("bad"):
+                raise RuntimeError(f"unknown currency in {key}")
+            raise RuntimeError("the database is down")
+        except RuntimeError as error:
+            return (0 if key.startswith("bad") else 5), error
+
+    worker = start(write)
+    worker.feed(25, *["bad"] * 9, "tenant")
+    assert worker.find(WARNING, "the database is down")
 
 
 def test_bad_records_that_are_parked_neither_silence_nor_fill_the_warnings(start):
@@ -232,16 +274,29 @@ def test_warning_names_the_latest_error_of_its_record(start):
     assert worker.first_warning_after_s("wrong password") <= 15
 
 
-def test_error_is_logged_while_the_parking_table_rejects_the_record(start):
-    class ThrottledStore(MemoryParkingStore):
-        def park_first(self, *arguments, **options):
-            raise StoreUnavailable("throttled")
+class ThrottledStore(MemoryParkingStore):
+    def park_first(self, *arguments, **options):
+        raise StoreUnavailable("throttled")
 
+
+def test_error_is_logged_while_the_parking_table_rejects_the_record(start):
     worker = start(by_kind, on_failure=park(ThrottledStore(), attempts=1))
     worker.feed(1, "bad")
     worker.trial.run(20)
     assert worker.find("is waiting for the parking table")
     assert worker.first_warning_after_s("unknown currency") <= 15
+
+
+def test_warning_has_only_the_reason_of_a_park(start):
+    def write(key):
+        error = Park("not a number")
+        error.__cause__ = ValueError("private payload")
+        return 0, error
+
+    worker = start(write, on_failure=park(ThrottledStore()))
+    worker.feed(1, "bad")
+    worker.trial.run(20)
+    assert worker.find(WARNING)[0].text.endswith(f"{WARNING}: Park: not a number")
 
 
 @pytest.mark.parametrize("form", ["one worker", "partial failure"])
@@ -319,12 +374,19 @@ def test_quick_error_that_a_retry_ends_logs_no_warning(start, form, options, del
     assert worker.lines == worker.find("succeeded on a retry") != []
 
 
-def test_quick_error_late_in_a_long_batch_logs_no_warning(start):
-    results = [(1, None)] * 20 + [(0, ValueError()), (0, None)]
+def test_quick_errors_early_and_late_in_a_long_batch_log_no_warning(start):
+    results = [(0, ValueError()), *[(1, None)] * 22, (0, ValueError()), (0, None)]
     worker = start(lambda key: results.pop(0), "bulk", batches={"size": 50, "unique_keys": True})
-    worker.trial.put_all([("private payload", "key")] * 21)
+    worker.trial.put_all([("private payload", key) for key in ["other", *["key"] * 21]])
     worker.trial.settle()
     assert worker.lines == worker.find("succeeded on a retry") != []
+
+
+def test_bad_record_in_a_long_call_that_accepts_others_logs_no_warning(start):
+    worker = start(lambda key: by_kind(key) if "bad" in key else (10, None), "partial failure")
+    worker.feed(1, "bad", "healthy")
+    worker.trial.run(20)
+    assert worker.lines == worker.find("was parked with its key") != []
 
 
 def test_bad_key_logs_no_warning_after_a_long_batch_wait(start):

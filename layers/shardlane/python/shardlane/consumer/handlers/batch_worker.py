@@ -196,7 +196,8 @@ class BatchWorker:
         error = await self.attempt(call)
         if error is not None:
             failures.log.report_aborted_transaction(error)
-            began_s = min(began_s, batch.failing_since_s)
+            if batch.first_failure is not None and call[0] in batch.first_failure[0]:
+                began_s = batch.failing_since_s
         solo_call = self._report_to_outage_search(batch, call, error)
         if error is None:
             batch.waits, batch.sink_works, self._next_blocked_retry_s = 0, True, -inf

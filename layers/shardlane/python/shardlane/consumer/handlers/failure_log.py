@@ -58,7 +58,7 @@ class FailureLog:
             self._counters.retries += 1
         elif self._track_blocking_record(delivery, delivery.failures, verdict.reason):
             outcome = f"failed after {attempts} and blocks its key until it succeeds"
-            self.retry_warning.report_blocking(delivery)
+            self.retry_warning.track_blocking(delivery)
         if outcome:
             details = self._format_details(verdict.reason, error, delivery.first_error)
             _log.log(level, "%s %s: %s", str(delivery), outcome, details)

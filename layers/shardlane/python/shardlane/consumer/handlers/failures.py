@@ -206,6 +206,8 @@ class WorkerFailures:
         self._limit_state.credit.prepay_rejected_records(
             (record_id(snapshot(delivery)) for delivery in failed), len(result.handled)
         )
+        if result.handled:
+            began_s = self._loop.time()  # The call may have spent its time on the accepted records.
         due_s: _RetryTimes = {}
         for delivery, error in list(failed.items()):
             if delivery.shard.closed and not (delivery.is_finished or delivery.shard.is_redrive):
@@ -216,6 +218,7 @@ class WorkerFailures:
                 await self.finish(delivery, error, due_s, began_s=began_s)
             else:
                 await self.screening.end_call(delivery)
+        self.log.retry_warning.warn_if_due()
 
     def _release_left_behind(self, failed: Mapping[Delivery, Exception]) -> None:
         """Leave failed records to their shard's next owner if this process will not retry them.
@@ -283,9 +286,11 @@ class WorkerFailures:
             return
         if delivery.first_error is None:
             delivery.first_error = self.policies.to_text(error)
-        self.log.retry_warning.report_failure(
+        self.log.retry_warning.track_failure(
             delivery, error, delivery.started_s if began_s is None else began_s
         )
+        if due_s is None:  # Otherwise, the rest of a partial failure must be tracked first.
+            self.log.retry_warning.warn_if_due()
 
     def _grant_extra_attempt(self, delivery: Delivery, error: Exception) -> Verdict | None:
         """Return a retry verdict if the record gets an attempt beyond the policy's limit, or None.

@@ -13,8 +13,8 @@ from math import inf
 from typing import NamedTuple
 
 from shardlane.consumer.channel.progress import Delivery
-from shardlane.policy import Policies
-from shardlane.support.tracebacks import ErrorText, reason_of
+from shardlane.policy import Outcome, Policies
+from shardlane.support.tracebacks import ErrorText, build_traceback_key, reason_of
 
 _log = logging.getLogger("shardlane.consumer.failures")
 
@@ -23,16 +23,20 @@ _OVERDUE_AFTER_S = 7.5
 fixed interval of up to 15 seconds, the first warning comes within 15 seconds."""
 _WARNING_INTERVAL_S = 10.0
 _TRACEBACK_INTERVAL_S = 60.0
-_CHECK_INTERVAL_S = 1.0
-"""The minimum time between two scans of the failing records, of which there can be thousands."""
+_CLEANUP_INTERVAL_S = 1.0
+"""How often failures remove the finished records, whose payloads would otherwise accumulate."""
 
 
 class _Failure(NamedTuple):
     """A record's latest error, as text, and the time since which the record has been failing."""
 
     since_s: float
-    class_name: str
+    kind: int
+    """Identifies the error's class, the code that raised it, and whether it is an outage."""
     error: ErrorText
+
+    def is_overdue(self, now_s: float) -> bool:
+        return now_s >= self.since_s + _OVERDUE_AFTER_S
 
 
 class RetryWarning:
@@ -47,30 +51,26 @@ class RetryWarning:
         self._clock_s = clock_s
         self._failures: dict[Delivery, _Failure] = {}
         self._blocking: set[Delivery] = set()
-        self._next_check_s = self._next_warning_s = self._next_traceback_s = -inf
+        self._oldest_s = inf
+        """The earliest ``since_s``. Its record may have had its outcome since the last cleanup."""
+        self._warnings = 0
+        self._next_cleanup_s = self._next_warning_s = self._next_traceback_s = -inf
 
-    def report_failure(self, delivery: Delivery, error: Exception, began_s: float) -> None:
-        """Track a failed attempt that left its record unsettled, and log a warning if one is due.
-
-        ``began_s`` is the time at which the failed call began.
-        """
+    def track_failure(self, delivery: Delivery, error: Exception, began_s: float) -> None:
+        """Track a failed attempt that began at ``began_s`` and left its record unsettled."""
         if delivery in self._blocking:
             return
         text = delivery.first_error
         if text is None or text.unredacted_reason != reason_of(error):
             text = self._policies.to_text(error)
+        if isinstance(error, Outcome):
+            text = text._replace(traceback="")  # Its cause can quote the payload.
         since_s = self._failures[delivery].since_s if delivery in self._failures else began_s
-        self._failures[delivery] = _Failure(since_s, type(error).__name__, text)
-        if (now_s := self._clock_s()) < self._next_check_s:
-            return
-        self._next_check_s = now_s + _CHECK_INTERVAL_S
-        self.forget_finished()
-        if now_s >= self._next_warning_s and any(
-            now_s - failure.since_s >= _OVERDUE_AFTER_S for failure in self._failures.values()
-        ):
-            self._warn(now_s)
+        kind = hash((build_traceback_key(error), text.is_outage))
+        self._failures[delivery] = _Failure(since_s, kind, text)
+        self._oldest_s = min(self._oldest_s, since_s)
 
-    def report_blocking(self, delivery: Delivery) -> None:
+    def track_blocking(self, delivery: Delivery) -> None:
         """Ignore a record's failures from now on, because it was logged as blocking its key."""
         self._blocking.add(delivery)
         self._failures.pop(delivery, None)
@@ -82,26 +82,48 @@ class RetryWarning:
             for delivery, failure in self._failures.items()
             if not delivery.is_finished
         }
+        self._oldest_s = min((failure.since_s for failure in self._failures.values()), default=inf)
+        self._next_cleanup_s = self._clock_s() + _CLEANUP_INTERVAL_S
 
-    def _warn(self, now_s: float) -> None:
-        """Log the record that has been failing the longest.
-
-        An outage error gets a head start, because an outage also delays the retries of bad records.
-        """
-        delivery, logged = min(
-            self._failures.items(),
-            key=lambda item: item[1].since_s - _OVERDUE_AFTER_S * item[1].error.is_outage,
-        )
-        details = logged.error.reason
-        if now_s >= self._next_traceback_s:
+    def warn_if_due(self) -> None:
+        """Log a warning if a record is overdue. Call this after tracking a call's failures."""
+        now_s = self._clock_s()
+        if now_s >= self._next_cleanup_s or self._is_due(now_s):
+            self.forget_finished()
+        if not self._is_due(now_s):
+            return
+        delivery, chosen = self._choose_failure(now_s)
+        details = chosen.error.reason
+        if chosen.error.traceback and now_s >= self._next_traceback_s:
             self._next_traceback_s = now_s + _TRACEBACK_INTERVAL_S
-            details += f"\n{logged.error.traceback}"
-        self._next_warning_s = now_s + _WARNING_INTERVAL_S
+            details += f"\n{chosen.error.traceback}"
         _log.warning("%s failed and will be retried: %s", str(delivery), details)
-        # Forget the records with this class of error until they fail again. Otherwise, the warning
+        self._warnings += 1
+        self._next_warning_s = now_s + _WARNING_INTERVAL_S
+        # Forget the records with this kind of error until they fail again. Otherwise, the warning
         # could repeat an error that has ended, and never name another one.
         self._failures = {
             other: failure
             for other, failure in self._failures.items()
-            if failure.class_name != logged.class_name
+            if failure.kind != chosen.kind
         }
+
+    def _is_due(self, now_s: float) -> bool:
+        return now_s >= max(self._next_warning_s, self._oldest_s + _OVERDUE_AFTER_S)
+
+    def _choose_failure(self, now_s: float) -> tuple[Delivery, _Failure]:
+        """Return a record with the kind of error that has gone unlogged the longest.
+
+        An outage gets a head start, because it also delays the retries of bad records. The messages
+        of one kind take turns, because an application can wrap all its errors in one class.
+        """
+        first = min(
+            self._failures.values(),
+            key=lambda failure: failure.since_s - _OVERDUE_AFTER_S * failure.error.is_outage,
+        )
+        by_reason = {
+            failure.error.reason: (delivery, failure)
+            for delivery, failure in self._failures.items()
+            if failure is first or (failure.kind == first.kind and failure.is_overdue(now_s))
+        }
+        return list(by_reason.values())[self._warnings % len(by_reason)]
